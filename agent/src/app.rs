@@ -7,26 +7,26 @@ mod sightings;
 mod state_dir;
 
 use crate::config::{NodeConfig, Postgres};
-use crate::credentials::{keep_in_step, trust};
+use crate::credentials::{reload_periodically, trust};
 use crate::driver::coordinator::Coordinator;
-use crate::driver::node::{Guards, Node, Start};
+use crate::driver::node::{FencingLayers, Node, NodeStartup};
 use crate::driver::supervision::SupervisionService;
 use crate::driver::{
-    Clock, DriverDevices, DriverOverview, DriverServer, announce, certificate, follow_state, node_loop, note,
-    passwords, publisher, reporter, take_up_restored, watchman,
+    Clock, DriverDevices, DriverOverview, DriverServer, announce, certificate, follow_state, node_loop, record_event,
+    passwords, publisher, reporter, take_up_restored, health_monitor,
 };
-use crate::guard_command::kill_by;
+use crate::guard_command::kill_callback;
 use crate::lease::{self, Fences, Lease};
-use crate::neighbours::{HookFiles, Hooks, PoolerNews, Poolers};
-use crate::server_config::{credentials, member, names_of_server, server_config};
-use crate::stopping::{self, EndsWith, Stoppable, consensus_failed, ended_without_a_word, give_up};
+use crate::integrations::{HookFiles, Hooks, PoolerEvent, Poolers};
+use crate::server_config::{credentials, member, server_names, server_config};
+use crate::shutdown::{self, StopTrigger, StopTargets, consensus_failed, unexpected_exit_error, release_lease};
 use crate::upgrade::{NodeFile, Replaced, UpgradeService, Upgrades};
 use crate::{endpoints, incarnation, notify, telemetry};
 use agent_api::control::ControlService;
 use agent_api::http::HttpServer;
-use agent_api::{Authorised, Late, Visits, listen, take_over};
-use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveService, Sight};
-use agent_consensus::{ConsensusRoom, InitialMember, StartConfig, peer_server};
+use agent_api::{Authorized, DeferredService, RequestState, listen, take_over};
+use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveService, ArchiveView};
+use agent_consensus::{ConsensusStartup, InitialMember, StartConfig, peer_server};
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::Effect;
 use agent_core::health::HealthSnapshot;
@@ -34,9 +34,9 @@ use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
 use agent_fencing::kernel_lease::KernelLease;
 use agent_fencing::stonith::Stonith;
-use agent_fencing::{Fencer, Hold};
+use agent_fencing::{Fencer, ServerControl};
 use agent_ports::hardening;
-use agent_ports::links::{Connector, let_in};
+use agent_ports::connections::{Connector, accept_authenticated};
 use agent_ports::{Consensus, Overview, SchemaServer, WalCommands};
 use agent_postgres::Instance;
 use agent_rollout::{RolloutService, Rollouts};
@@ -50,13 +50,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Server;
-use trust::Door;
+use trust::OptionalTlsAcceptor;
 
 /// Runs the agent until shutdown.
 ///
 /// PostgreSQL keeps running afterward. The next agent adopts it; until then, the guard kills it if its lease expires.
 pub fn run(file: &NodeFile) -> anyhow::Result<()> {
-    let ends_with = major_upgrade::ends_with(file);
+    let stop_trigger = major_upgrade::stop_trigger(file);
     let config = &file.config;
     state_dir::create(&config.node.state_dir)?;
     state_dir::check_complete(&config.node.state_dir)?;
@@ -73,7 +73,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
     let peer = take_over("peer.listen", config.peer.listen)?;
     let http = listen("http.listen", config.http.listen)?;
     hardening::protect_process();
-    hardening::keep_no_large_blocks();
+    hardening::release_large_allocations();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(16)
@@ -84,7 +84,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
         .context("could not start the runtime (check the thread limit)")?;
     let agent = Agent {
         file,
-        ends_with,
+        stop_trigger,
         config,
         incarnation,
         connector,
@@ -97,7 +97,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
 
 struct Agent<'a> {
     file: &'a NodeFile,
-    ends_with: EndsWith,
+    stop_trigger: StopTrigger,
     config: &'a NodeConfig,
     incarnation: u64,
     connector: Connector,
@@ -106,9 +106,9 @@ struct Agent<'a> {
 impl Agent<'_> {
     async fn run(&self, peer: TcpListener, http: TcpListener) -> anyhow::Result<()> {
         let clock = Clock::start();
-        let running = Stoppable::default();
-        let mut stop = stopping::on_signal(running.clone(), self.ends_with, self.file)?;
-        let room = ConsensusRoom::open(self.consensus_config())?;
+        let stop_targets = StopTargets::default();
+        let mut stop = shutdown::on_signal(stop_targets.clone(), self.stop_trigger, self.file)?;
+        let raft_startup = ConsensusStartup::open(self.consensus_config())?;
         let kernel_lease = self.start_kernel_lease()?;
         let server = self
             .config
@@ -118,7 +118,7 @@ impl Agent<'_> {
             .transpose()?;
         if let Some((instance, _)) = &server {
             // This is the only initialization, so `set` cannot fail.
-            let _ = running.server.set(instance.clone());
+            let _ = stop_targets.server.set(instance.clone());
         }
         let fences = Fences {
             fencer: server.as_ref().map(|(_, fencer)| fencer.clone()),
@@ -137,28 +137,28 @@ impl Agent<'_> {
         if self.config.fencing.watchdog == agent_fencing::FencePolicy::Off {
             lease.allow_suspension(self.config.fencing.suspend);
         }
-        let guards = Guards {
+        let guards = FencingLayers {
             kernel_lease,
             watchdog: self.open_watchdog(&lease)?,
             stonith: Stonith::new(self.config.fencing.devices.clone()),
         };
-        let door = self.config.http_tls.as_ref();
-        let door = door
-            .map(|[certificate, key]| Door::open(certificate, key).map(Arc::new))
+        let tls_acceptor = self.config.http_tls.as_ref();
+        let tls_acceptor = tls_acceptor
+            .map(|[certificate, key]| OptionalTlsAcceptor::open(certificate, key).map(Arc::new))
             .transpose()
             .context("http.certificate")?;
-        let (health, _http) = health::serve(self.config, http, clock, door.clone())?;
-        let supervision = Late::new(room.waiting_for());
-        let control = Late::new(room.waiting_for());
-        let archiving = Late::new(room.waiting_for());
-        let rolling = Late::new(room.waiting_for());
-        let upgrading = Late::new(room.waiting_for());
-        let admitting = Late::new(room.waiting_for());
-        let procedures = Late::new(room.waiting_for());
-        let (reflection, older_reflection) =
+        let (health, _http) = health::serve(self.config, http, clock, tls_acceptor.clone())?;
+        let supervision = DeferredService::new(raft_startup.waiting_for());
+        let control = DeferredService::new(raft_startup.waiting_for());
+        let archive_service = DeferredService::new(raft_startup.waiting_for());
+        let rollout_service = DeferredService::new(raft_startup.waiting_for());
+        let upgrade_service = DeferredService::new(raft_startup.waiting_for());
+        let admission_service = DeferredService::new(raft_startup.waiting_for());
+        let procedures = DeferredService::new(raft_startup.waiting_for());
+        let (reflection, legacy_reflection) =
             agent_api::reflection::services().context("could not set up gRPC reflection")?;
-        let visits = Arc::new(
-            Visits::new(
+        let request_state = Arc::new(
+            RequestState::new(
                 &self.config.node.state_dir,
                 self.config.security.secret_file.clone(),
             )
@@ -168,34 +168,34 @@ impl Agent<'_> {
         let services = Server::builder()
             .http2_keepalive_interval(Some(Duration::from_secs(2)))
             .http2_keepalive_timeout(Some(Duration::from_secs(2)))
-            .add_service(Authorised::new(peer_server(room.rpc()), &visits))
-            .add_service(Authorised::new(supervision.clone(), &visits))
-            .add_service(Authorised::new(control.clone(), &visits))
-            .add_service(Authorised::new(archiving.clone(), &visits))
-            .add_service(Authorised::new(rolling.clone(), &visits))
-            .add_service(Authorised::new(upgrading.clone(), &visits))
-            .add_service(Authorised::new(procedures.clone(), &visits))
-            .add_service(Authorised::new(reflection, &visits))
-            .add_service(Authorised::new(older_reflection, &visits))
-            .add_service(Authorised::new(admitting.clone(), &visits));
+            .add_service(Authorized::new(peer_server(raft_startup.rpc()), &request_state))
+            .add_service(Authorized::new(supervision.clone(), &request_state))
+            .add_service(Authorized::new(control.clone(), &request_state))
+            .add_service(Authorized::new(archive_service.clone(), &request_state))
+            .add_service(Authorized::new(rollout_service.clone(), &request_state))
+            .add_service(Authorized::new(upgrade_service.clone(), &request_state))
+            .add_service(Authorized::new(procedures.clone(), &request_state))
+            .add_service(Authorized::new(reflection, &request_state))
+            .add_service(Authorized::new(legacy_reflection, &request_state))
+            .add_service(Authorized::new(admission_service.clone(), &request_state));
         let trust = self.connector.trust.clone();
-        let incoming = let_in(tokio::net::TcpListener::from_std(peer)?, trust.clone());
-        if let Some(proof) = trust.credentials {
+        let incoming = accept_authenticated(tokio::net::TcpListener::from_std(peer)?, trust.clone());
+        if let Some(tls_credentials) = trust.credentials {
             run_task(
                 &mut tasks,
-                keep_in_step(Arc::new(move || proof.refresh()), stop.clone()),
+                reload_periodically(Arc::new(move || tls_credentials.refresh()), stop.clone()),
             );
         }
-        if let Some(door) = door {
+        if let Some(tls_acceptor) = tls_acceptor {
             run_task(
                 &mut tasks,
-                keep_in_step(Arc::new(move || door.refresh()), stop.clone()),
+                reload_periodically(Arc::new(move || tls_acceptor.refresh()), stop.clone()),
             );
         }
-        let mut closing = stop.clone();
+        let mut grpc_stop = stop.clone();
         tasks.spawn(async move {
             let closed = async move {
-                let _ = closing.wait_for(|stop| *stop).await;
+                let _ = grpc_stop.wait_for(|stop| *stop).await;
             };
             services
                 .serve_with_incoming_shutdown(incoming, closed)
@@ -205,8 +205,8 @@ impl Agent<'_> {
         endpoints::publish(self.config);
         notify::ready("waiting for the cluster");
         let join = async {
-            room.reject_if_clone(self.incarnation).await?;
-            anyhow::Ok(room.join_or_found().await?)
+            raft_startup.reject_if_clone(self.incarnation).await?;
+            anyhow::Ok(raft_startup.join_or_bootstrap().await?)
         };
         let handle = tokio::select! {
             joined = join => joined?,
@@ -218,7 +218,7 @@ impl Agent<'_> {
         let archive =
             self.start_archive(server.as_ref().map(|(instance, _)| instance), &consensus, &lease)?;
         let restores = archive.clone();
-        archiving.open(ArchiveServer::new(ArchiveService::new(
+        archive_service.install(ArchiveServer::new(ArchiveService::new(
             archive,
             Arc::clone(&consensus),
         )));
@@ -234,30 +234,30 @@ impl Agent<'_> {
             &mut tasks,
         );
         // This is the only initialization, so `set` cannot fail.
-        let _ = running.node.set(node.clone());
+        let _ = stop_targets.node.set(node.clone());
         handle.share_sightings(sightings::source(&node));
-        let told = restores
+        let job_reports = restores
             .as_ref()
-            .map(|archive| archive.take_duties(&node.consensus, self.incarnation, &node.meters));
+            .map(|archive| archive.start_background_tasks(&node.consensus, self.incarnation, &node.meters));
         let rollouts = rollouts(&node);
-        rolling.open(RolloutService::server(rollouts.clone()));
+        rollout_service.install(RolloutService::server(rollouts.clone()));
         run_task(&mut tasks, rollouts.run(stop.clone()));
         let upgrades = self.upgrades(&node);
         let (upgrade, clients) = UpgradeService::servers(upgrades.clone());
-        upgrading.open(upgrade);
-        admitting.open(clients);
+        upgrade_service.install(upgrade);
+        admission_service.install(clients);
         run_task(&mut tasks, upgrades.clone().run(stop.clone()));
-        run_task(&mut tasks, upgrades.clone().pass_state_on(stop.clone()));
+        run_task(&mut tasks, upgrades.clone().forward_state(stop.clone()));
         let (to_new_agent, requests) = tokio::sync::mpsc::unbounded_channel();
-        let _ = running.new_agent.set(to_new_agent);
-        let new_side = upgrades.keep_new_side(requests, stop.clone());
-        tasks.spawn(async move { Ok(new_side.await?) });
-        self.tell_neighbours(&node, &stop, &mut tasks);
-        if let Some(told) = told {
+        let _ = stop_targets.new_agent.set(to_new_agent);
+        let new_agent_task = upgrades.supervise_new_agent(requests, stop.clone());
+        tasks.spawn(async move { Ok(new_agent_task.await?) });
+        self.start_integrations(&node, &stop, &mut tasks);
+        if let Some(job_reports) = job_reports {
             // This is the only initialization, so `set` cannot fail.
-            let _ = node.archive.set(told);
+            let _ = node.archive.set(job_reports);
         }
-        watchman::start(&node, stop.clone())
+        health_monitor::start(&node, stop.clone())
             .context("could not start the health probe threads (check the thread limit)")?;
         if let Some((server, postgres)) = node.server.as_ref().zip(self.config.postgres.as_ref()) {
             tokio::spawn(server.instance.clone().limit_logs(postgres.log_max_bytes));
@@ -265,67 +265,67 @@ impl Agent<'_> {
         tokio::spawn(crate::driver::wal_backlog::run(node.clone(), stop.clone()));
         let coordinator = Coordinator::new(node.clone());
         let overview: Arc<dyn Overview> = Arc::new(DriverOverview::new(node.clone(), coordinator.clone()));
-        supervision.open(SupervisionServer::new(SupervisionService::new(
+        supervision.install(SupervisionServer::new(SupervisionService::new(
             node.clone(),
             coordinator.clone(),
         )));
-        procedures.open(agent_api::ProcedureService::server(
+        procedures.install(agent_api::ProcedureService::server(
             node.consensus.clone(),
             overview.clone(),
         ));
-        control.open(ControlServer::new(ControlService::new(
+        control.install(ControlServer::new(ControlService::new(
             node.consensus.clone(),
             overview,
             Arc::new(DriverDevices::new(node.clone())),
             Arc::new(DriverServer::new(node.clone())),
-            visits.clone(),
+            request_state.clone(),
         )));
         run_task(
             &mut tasks,
-            visits.keep_in_step(node.consensus.clone(), stop.clone()),
+            request_state.track_revocations(node.consensus.clone(), stop.clone()),
         );
         run_task(&mut tasks, coordinator.run(stop.clone()));
         let stopping = stop.clone();
-        let ended = tokio::select! {
+        let result = tokio::select! {
             _ = stop.wait_for(|stop| *stop) => Ok(()),
             failed = consensus_failed(&node) => Err(failed),
             displaced = handle.displaced(self.incarnation) => Err(displaced.into()),
-            Some(ended) = tasks.join_next() => match ended {
+            Some(result) = tasks.join_next() => match result {
                 Ok(Ok(())) if *stopping.borrow() => Ok(()),
-                Ok(Ok(())) => Err(ended_without_a_word(&node).await),
+                Ok(Ok(())) => Err(unexpected_exit_error(&node).await),
                 Ok(Err(error)) => Err(error),
                 Err(error) => Err(error.into()),
             },
         };
-        let ended = match handle.too_old() {
+        let result = match handle.too_old() {
             Some(too_old) => {
                 Err(anyhow::Error::new(too_old).context("this agent is too old for its cluster"))
             }
-            None => ended,
+            None => result,
         };
         // To systemd, an agent that executes itself again keeps running.
-        let is_replaced = ended.as_ref().is_err_and(anyhow::Error::is::<Replaced>);
+        let is_replaced = result.as_ref().is_err_and(anyhow::Error::is::<Replaced>);
         if !is_replaced {
             notify::stopping();
         }
-        if let Err(error) = &ended {
+        if let Err(error) = &result {
             // An agent that cannot take part in decisions must not keep a lease, nor a writable server.
             if !is_replaced {
                 tracing::error!("{error:#}; releasing the lease of this node");
             }
-            give_up(&node).await;
+            release_lease(&node).await;
         } else if let Some(watchdog) = &node.watchdog {
             watchdog.stop();
         }
-        handle.give_leadership_away().await;
+        handle.transfer_leadership().await;
         telemetry::expect_raft_shutdown();
         handle.shutdown().await;
         fences::leave_kernel_lease(&node.kernel_lease).await;
-        ended
+        result
     }
 
     /// Starts the hooks, port forwarding, and the virtual IP and PgBouncer tasks.
-    fn tell_neighbours(
+    fn start_integrations(
         &self,
         node: &Arc<Node>,
         stop: &watch::Receiver<bool>,
@@ -338,7 +338,7 @@ impl Agent<'_> {
                     .inspect(|node| node.report_effect(Effect::Hooks, error)),
             )
         };
-        let files = HookFiles::new(&self.config.node.state_dir, self.file.beside.is_some());
+        let files = HookFiles::new(&self.config.node.state_dir, self.file.predecessor.is_some());
         let hooks = Hooks::start(self.config.hooks.clone(), files, node.consensus.clone(), report);
         // This is the only initialization, so `set` cannot fail.
         let _ = node.hooks.set(hooks);
@@ -349,28 +349,28 @@ impl Agent<'_> {
             .clone()
             .filter(|_| !self.config.is_witness())
         {
-            let (own, reporting) = (node.clone(), node.clone());
-            let report = move |error| reporting.report_effect(Effect::VirtualIp, error);
+            let (serving_node, reporting_node) = (node.clone(), node.clone());
+            let report = move |error| reporting_node.report_effect(Effect::VirtualIp, error);
             run_task(
                 tasks,
-                addresses.follow(move || own.serves(), report, stop.clone()),
+                addresses.run(move || serving_node.accepts_clients(), report, stop.clone()),
             );
         }
         if !self.config.poolers.is_empty() && !self.config.is_witness() {
             let weak = Arc::downgrade(node);
-            let tell = move |news| match (weak.upgrade(), news) {
-                (Some(node), PoolerNews::Resumed(after)) => {
+            let on_pooler_event = move |event| match (weak.upgrade(), event) {
+                (Some(node), PoolerEvent::Resumed(after)) => {
                     let text = format!("PgBouncer clients were paused for {} ms", after.as_millis());
-                    note(&node, "pgbouncer-goes-on", text);
+                    record_event(&node, "pgbouncer-goes-on", text);
                 }
-                (Some(node), PoolerNews::Health(error)) => node.report_effect(Effect::Poolers, error),
+                (Some(node), PoolerEvent::Health(error)) => node.report_effect(Effect::Poolers, error),
                 (None, _) => {}
             };
             let poolers = Arc::new(Poolers::new(
                 self.config.poolers.clone(),
                 node.consensus.clone(),
                 node.lease.clone(),
-                tell,
+                on_pooler_event,
             ));
             let _ = node.poolers.set(poolers.clone());
             run_task(tasks, poolers.run(stop.clone()));
@@ -380,7 +380,7 @@ impl Agent<'_> {
     /// Builds this node's executor for major upgrades.
     fn upgrades(&self, node: &Arc<Node>) -> Arc<Upgrades> {
         Arc::new(Upgrades {
-            lasting_error: Default::default(),
+            persistent_error: Default::default(),
             consensus: node.consensus.clone(),
             server: node.server.as_ref().map(|server| server.instance.clone()),
             connector: self.connector.clone(),
@@ -430,19 +430,19 @@ impl Agent<'_> {
     ) -> anyhow::Result<(Instance, Fencer)> {
         let config = server_config(self.config, postgres, self.wal_commands(postgres)?);
         let instance = Instance::open(config, credentials(&ClusterState::default()))?;
-        if let Some(old) = self.file.beside.as_ref().and_then(|it| it.old_server.clone()) {
-            instance.succeed(old);
+        if let Some(old) = self.file.predecessor.as_ref().and_then(|it| it.old_server.clone()) {
+            instance.set_old_server(old);
         }
         if let Some(secret) = &self.connector.trust.credentials {
-            instance.set_certificate(secret.server_certificate(&names_of_server(self.config, postgres))?)?;
+            instance.set_certificate(secret.server_certificate(&server_names(self.config, postgres))?)?;
         }
-        let (killer, kill) = (instance.killer(), kill_by(instance.killer(), Rule::Fence));
-        let fencer = Fencer::start(Hold {
+        let (killer, kill) = (instance.killer(), kill_callback(instance.killer(), Rule::Fence));
+        let fencer = Fencer::start(ServerControl {
             kill: Box::new(move |within| {
                 kernel.iter().for_each(KernelLease::reset_connections);
                 kill(within)
             }),
-            only_finishes: Box::new(move || killer.only_finishes()),
+            is_only_finishing: Box::new(move || killer.is_only_finishing()),
         })
         .context("could not start the fencing thread (check the thread limit)")?;
         Ok((instance, fencer))
@@ -483,12 +483,12 @@ impl Agent<'_> {
             connector: self.connector.clone(),
         };
         let (consensus, lease) = (Arc::clone(consensus), lease.clone());
-        let sight = move || {
+        let archive_view = move || {
             // Read the pledge first, so that the state is at least as new as the pledge.
             let pledge = lease.status().pledge;
-            Sight::of(&consensus.state(), consensus.node_id(), pledge)
+            ArchiveView::from_state(&consensus.state(), consensus.node_id(), pledge)
         };
-        Archive::start(config, Arc::new(instance.clone()), sight)
+        Archive::start(config, Arc::new(instance.clone()), archive_view)
             .map(Some)
             .context("could not start the archive threads (check the thread limit)")
     }
@@ -503,7 +503,7 @@ impl Agent<'_> {
         consensus: Arc<dyn Consensus>,
         lease: Lease,
         server: Option<(Instance, Fencer)>,
-        guards: Guards,
+        guards: FencingLayers,
         restores: Option<Arc<Archive>>,
         health: watch::Sender<Arc<HealthSnapshot>>,
         stop: &watch::Receiver<bool>,
@@ -511,7 +511,7 @@ impl Agent<'_> {
     ) -> Arc<Node> {
         let instance = server.as_ref().map(|(instance, _)| instance.clone());
         let node = Node::new(
-            Start {
+            NodeStartup {
                 clock,
                 incarnation: self.incarnation,
                 connector: self.connector.clone(),
@@ -528,7 +528,7 @@ impl Agent<'_> {
             .as_ref()
             .is_some_and(|postgres| postgres.adopt_running)
         {
-            node.keep_running();
+            node.adopt_running_server();
         }
         // This must precede the first decision, which would otherwise assume that there is no repository.
         if let Some(restores) = restores {
@@ -542,10 +542,10 @@ impl Agent<'_> {
         run_task(tasks, notify::keep_alive(node.clone(), stop.clone()));
         run_task(tasks, announce(node.clone(), member(self.config), stop.clone()));
         if let (Some(postgres), Some(secret)) = (&self.config.postgres, &self.connector.trust.credentials) {
-            let names = names_of_server(self.config, postgres);
+            let names = server_names(self.config, postgres);
             run_task(
                 tasks,
-                certificate::keep_in_step(node.clone(), Arc::clone(secret), names, stop.clone()),
+                certificate::renew_on_change(node.clone(), Arc::clone(secret), names, stop.clone()),
             );
         }
         if let Some(instance) = instance {
@@ -559,10 +559,10 @@ impl Agent<'_> {
                     _ = stop.wait_for(|stop| *stop) => None,
                 };
                 if let Some(state) = state {
-                    let known = credentials(&state);
-                    instance.set_credentials(known.clone());
-                    let newer = passwords::keep_in_step(node.clone(), known, stop.clone());
-                    tokio::join!(node_loop::run(node, stop), newer);
+                    let initial_credentials = credentials(&state);
+                    instance.set_credentials(initial_credentials.clone());
+                    let password_updates = passwords::apply_changes(node.clone(), initial_credentials, stop.clone());
+                    tokio::join!(node_loop::run(node, stop), password_updates);
                 }
             });
         }

@@ -5,9 +5,9 @@ use anyhow::Context;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use trust::{Credentials, Trust, TrustError, Who};
+use trust::{Credentials, Trust, TrustError, Principal};
 
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Loads the credentials that `[security]` configures.
 ///
@@ -17,8 +17,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 pub fn trust(security: &Security) -> anyhow::Result<Trust> {
     let file = security.secret_file.as_deref();
     let credentials = match (file, &security.pki) {
-        (Some(file), _) => Some(Credentials::open(file, Who::Agent).context("security.secret_file")?),
-        (None, Some(files)) => Some(Credentials::of_pki(files.clone()).context("security.certificate")?),
+        (Some(file), _) => Some(Credentials::open(file, Principal::Agent).context("security.secret_file")?),
+        (None, Some(files)) => Some(Credentials::from_pki(files.clone()).context("security.certificate")?),
         (None, None) => None,
     };
     let credentials = credentials.map(Arc::new);
@@ -32,32 +32,32 @@ pub fn trust(security: &Security) -> anyhow::Result<Trust> {
 pub type Refresh = Arc<dyn Fn() -> Result<bool, TrustError> + Send + Sync>;
 
 /// Polls for changed files until shutdown, so that secrets and certificates can be replaced without a restart.
-pub async fn keep_in_step(refresh: Refresh, mut stop: watch::Receiver<bool>) {
-    let mut wrong = String::new();
+pub async fn reload_periodically(refresh: Refresh, mut stop: watch::Receiver<bool>) {
+    let mut last_error = String::new();
     loop {
         // A hung disk must not block a runtime worker.
-        let own = Arc::clone(&refresh);
-        let looked = tokio::task::spawn_blocking(move || own()).await;
-        match looked.unwrap_or(Ok(false)) {
+        let task_refresh = Arc::clone(&refresh);
+        let refreshed = tokio::task::spawn_blocking(move || task_refresh()).await;
+        match refreshed.unwrap_or(Ok(false)) {
             Ok(false) => {}
             Ok(true) => {
-                wrong.clear();
+                last_error.clear();
                 tracing::info!("reloaded the node's credentials");
             }
             Err(error) => {
                 let error = error.to_string();
-                if error != wrong {
+                if error != last_error {
                     tracing::error!(
                         error,
                         "could not reload the node's credentials; the previous ones remain in use; \
                          correct the file before restarting the agent"
                     );
-                    wrong = error;
+                    last_error = error;
                 }
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(RELOAD_INTERVAL) => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }

@@ -15,12 +15,12 @@ const FILE: &str = "endpoints";
 
 /// Writes the file to the agent's systemd runtime directory. Does nothing if there is none.
 pub fn publish(config: &NodeConfig) {
-    let Some(folder) = service_manager::runtime_folders().into_iter().next() else {
+    let Some(dir) = service_manager::runtime_dirs().into_iter().next() else {
         return;
     };
-    if let Err(error) = write(&folder, &list(config)) {
+    if let Err(error) = write(&dir, &list(config)) {
         tracing::warn!(
-            %error, folder = %folder.display(),
+            %error, folder = %dir.display(),
             "could not write the endpoints file; run pgctl with --endpoint"
         );
     }
@@ -34,13 +34,13 @@ fn list(config: &NodeConfig) -> String {
         .iter()
         .filter(|member| member.name != config.node.name)
         .map(|member| member.peer.to_string());
-    std::iter::once(from_here(config.peer.listen).to_string())
+    std::iter::once(local_address(config.peer.listen).to_string())
         .chain(others)
         .collect::<Vec<_>>()
         .join(",")
 }
 
-fn from_here(listen: SocketAddr) -> SocketAddr {
+fn local_address(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -51,9 +51,9 @@ fn from_here(listen: SocketAddr) -> SocketAddr {
 
 /// Writes the file without following symbolic links. The server's account owns the directory if its sockets are there
 /// too.
-fn write(folder: &Path, text: &str) -> io::Result<()> {
-    let aside = folder.join(format!("{FILE}.new"));
-    match fs::remove_file(&aside) {
+fn write(dir: &Path, text: &str) -> io::Result<()> {
+    let temp_path = dir.join(format!("{FILE}.new"));
+    match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
@@ -61,9 +61,9 @@ fn write(folder: &Path, text: &str) -> io::Result<()> {
         .write(true)
         .create_new(true)
         .mode(0o644)
-        .open(&aside)?;
+        .open(&temp_path)?;
     file.write_all(format!("{text}\n").as_bytes())?;
-    fs::rename(&aside, folder.join(FILE))
+    fs::rename(&temp_path, dir.join(FILE))
 }
 
 #[cfg(test)]
@@ -71,24 +71,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_that_listens_everywhere_is_found_on_this_machine() {
-        let from = |listen: &str| from_here(listen.parse().expect("an address")).to_string();
+    fn wildcard_address_becomes_loopback() {
+        let from = |listen: &str| local_address(listen.parse().expect("an address")).to_string();
         assert_eq!(from("0.0.0.0:7432"), "127.0.0.1:7432");
         assert_eq!(from("[::]:7432"), "[::1]:7432");
         assert_eq!(from("10.0.0.1:7432"), "10.0.0.1:7432");
     }
 
     #[test]
-    fn a_link_in_the_folder_is_replaced_and_not_followed() {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let other = folder.path().join("other");
+    fn replaces_symlinks_without_following_them() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let other = dir.path().join("other");
         fs::write(&other, "mine").expect("writable");
         for name in ["endpoints", "endpoints.new"] {
-            std::os::unix::fs::symlink(&other, folder.path().join(name)).expect("a link");
+            std::os::unix::fs::symlink(&other, dir.path().join(name)).expect("a link");
         }
-        write(folder.path(), "10.0.0.1:7432").expect("writable");
+        write(dir.path(), "10.0.0.1:7432").expect("writable");
         assert_eq!(fs::read_to_string(&other).expect("readable"), "mine");
-        let written = fs::read_to_string(folder.path().join(FILE)).expect("readable");
+        let written = fs::read_to_string(dir.path().join(FILE)).expect("readable");
         assert_eq!(written, "10.0.0.1:7432\n");
     }
 }

@@ -4,8 +4,8 @@ use crate::config::{Log, LogFormat};
 use crate::lease::clock;
 use crate::telemetry;
 use agent_core::sabotage::Rule;
-use agent_fencing::guard::{self, Duties, Freezer};
-use agent_fencing::{Ended, Kill};
+use agent_fencing::guard::{self, GuardHooks, Freezer};
+use agent_fencing::{KillOutcome, Kill};
 use agent_postgres::TreeKiller;
 use clap::Args;
 use std::ffi::OsString;
@@ -42,7 +42,7 @@ impl GuardArguments {
             LogFormat::Text => "text",
             LogFormat::Json => "json",
         };
-        let mut line: Vec<OsString> = vec!["guard".into()];
+        let mut args: Vec<OsString> = vec!["guard".into()];
         for (name, value) in [
             ("--state-dir", self.state_dir.clone().into_os_string()),
             ("--data-dir", self.data_dir.clone().into_os_string()),
@@ -51,10 +51,10 @@ impl GuardArguments {
             ("--log-level", self.log_level.clone().into()),
             ("--log-format", format.into()),
         ] {
-            line.push(name.into());
-            line.push(value);
+            args.push(name.into());
+            args.push(value);
         }
-        line
+        args
     }
 
     /// Runs the guard until it is no longer needed.
@@ -68,14 +68,14 @@ impl GuardArguments {
             format: self.log_format,
         };
         telemetry::start(&log).map_err(anyhow::Error::msg)?;
-        let killer = TreeKiller::of(&self.cluster, &self.node, &self.data_dir, &self.state_dir);
-        let known = killer.clone();
-        guard::run(&Duties {
+        let killer = TreeKiller::for_server(&self.cluster, &self.node, &self.data_dir, &self.state_dir);
+        let lookup_killer = killer.clone();
+        guard::run(&GuardHooks {
             state_dir: self.state_dir.clone(),
             now: clock::read,
-            look_up: Box::new(move || known.look_up()),
+            locate_server: Box::new(move || lookup_killer.refresh_and_count()),
             freezer: Box::new(CgroupFreezer(killer.clone())),
-            kill: kill_by(killer, Rule::Guard),
+            kill: kill_callback(killer, Rule::Guard),
         })?;
         Ok(())
     }
@@ -100,13 +100,13 @@ impl Freezer for CgroupFreezer {
 /// Returns the callback with which the agent and the guard kill the server. It does nothing if a test has disabled
 /// `rule`.
 #[must_use]
-pub fn kill_by(killer: TreeKiller, rule: Rule) -> Kill {
+pub fn kill_callback(killer: TreeKiller, rule: Rule) -> Kill {
     Box::new(move |deadline| match rule.is_off() {
-        true => Ok(Ended::default()),
+        true => Ok(KillOutcome::default()),
         false => match killer.fence(deadline) {
-            Ok(report) => Ok(Ended {
+            Ok(report) => Ok(KillOutcome {
                 processes: report.killed.len(),
-                powerless: report.struck,
+                harmless_after: report.signaled_after,
             }),
             Err(failed) => Err(failed.to_string()),
         },

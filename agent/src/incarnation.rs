@@ -2,7 +2,7 @@
 //! earlier ones.
 
 use agent_ports::durable;
-use agent_ports::sealed::{self, Sealed};
+use agent_ports::checksummed::{self, Checksummed};
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -15,7 +15,7 @@ use std::path::Path;
 pub fn next(state_dir: &Path) -> io::Result<u64> {
     let path = state_dir.join("incarnation");
     let last = match fs::read(&path) {
-        Ok(bytes) => read(&bytes),
+        Ok(bytes) => parse(&bytes),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Some(0),
         Err(error) => return Err(error),
     };
@@ -29,16 +29,16 @@ pub fn next(state_dir: &Path) -> io::Result<u64> {
             ),
         )
     })?;
-    durable::replace(&path, sealed::seal(&next.to_string()).as_bytes())?;
+    durable::replace(&path, checksummed::encode(&next.to_string()).as_bytes())?;
     Ok(next)
 }
 
-fn read(bytes: &[u8]) -> Option<u64> {
-    match sealed::open(bytes) {
-        Sealed::Whole(text) => text.parse().ok(),
+fn parse(bytes: &[u8]) -> Option<u64> {
+    match checksummed::decode(bytes) {
+        Checksummed::Valid(text) => text.parse().ok(),
         // An older agent wrote this without a checksum.
-        Sealed::Plain(bytes) => std::str::from_utf8(bytes).ok()?.parse().ok(),
-        Sealed::Damaged => None,
+        Checksummed::Plain(bytes) => std::str::from_utf8(bytes).ok()?.parse().ok(),
+        Checksummed::Damaged => None,
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_an_agent_that_knew_no_seal_is_read() {
+    fn reads_files_without_a_checksum() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         fs::write(dir.path().join("incarnation"), "41").expect("writable");
         assert_eq!(next(dir.path()).expect("read"), 42);
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn after_the_last_number_there_is_none_and_not_zero_again() {
+    fn fails_instead_of_wrapping_around() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         fs::write(dir.path().join("incarnation"), u64::MAX.to_string()).expect("writable");
         let error = next(dir.path()).expect_err("no number is left").to_string();
@@ -82,19 +82,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_damaged_number_is_never_another_one(
+        fn damage_never_yields_a_different_number(
             (written, found) in any::<u64>().prop_flat_map(|number| {
-                (Just(number), mangled::bytes_once(sealed::seal(&number.to_string()).as_bytes()))
+                (Just(number), mangled::bytes_once(checksummed::encode(&number.to_string()).as_bytes()))
             }),
         ) {
-            prop_assert!(read(&found).is_none_or(|number| number == written));
+            prop_assert!(parse(&found).is_none_or(|number| number == written));
         }
 
         #[test]
-        fn rubbish_is_no_number(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
+        fn rejects_garbage(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
             let digits = std::str::from_utf8(&bytes)
                 .is_ok_and(|text| text.trim_start_matches('+').chars().all(|c| c.is_ascii_digit()));
-            prop_assert!(digits || read(&bytes).is_none());
+            prop_assert!(digits || parse(&bytes).is_none());
         }
     }
 }

@@ -3,11 +3,11 @@
 use agent::config::{self, ConfigError, Loaded};
 use agent::guard_command::GuardArguments;
 use agent::server_config::server_config;
-use agent::upgrade::{Beside, NodeFile, Replaced, retire_old_server};
+use agent::upgrade::{PredecessorInfo, NodeFile, Replaced, retire_old_server};
 use agent::{app, container, credentials, telemetry};
 use agent_consensus::store::OpenError;
 use agent_consensus::{CloneError, TooOld};
-use agent_postgres::refused_settings;
+use agent_postgres::rejected_settings;
 use clap::{Parser, Subcommand};
 use std::io::{ErrorKind, Write};
 use std::os::unix::process::CommandExt;
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
         return match arguments.run() {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                telemetry::complain(format!("pgctl-agent guard: {error:#}"));
+                telemetry::print_error(format!("pgctl-agent guard: {error:#}"));
                 ExitCode::FAILURE
             }
         };
@@ -71,7 +71,7 @@ fn main() -> ExitCode {
     let loaded = match config::load(&arguments.config, config::process_environment()) {
         Ok(loaded) => loaded,
         Err(error) => {
-            telemetry::complain(error);
+            telemetry::print_error(error);
             return ExitCode::from(ConfigError::EXIT_CODE);
         }
     };
@@ -81,7 +81,7 @@ fn main() -> ExitCode {
     if let Some(postgres) = &loaded.config.postgres
         && let Err(error) = agent_postgres::reject_empty_mount_point(&postgres.data_dir)
     {
-        telemetry::complain(format!("pgctl-agent: {error}"));
+        telemetry::print_error(format!("pgctl-agent: {error}"));
         // A member whose disk was replaced must still vote.
         if arguments.check_config {
             return ExitCode::from(ConfigError::EXIT_CODE);
@@ -93,14 +93,14 @@ fn main() -> ExitCode {
     if (arguments.container || std::process::id() == 1) && std::env::var_os(container::SUPERVISED).is_none() {
         return container::supervise().map_or_else(
             |error| {
-                telemetry::complain(format!("pgctl-agent: could not supervise the agent: {error}"));
+                telemetry::print_error(format!("pgctl-agent: could not supervise the agent: {error}"));
                 ExitCode::FAILURE
             },
             ExitCode::from,
         );
     }
     if let Err(error) = telemetry::start(&loaded.config.log) {
-        telemetry::complain(format!("pgctl-agent: {error}"));
+        telemetry::print_error(format!("pgctl-agent: {error}"));
         return ExitCode::from(ConfigError::EXIT_CODE);
     }
     for warning in &loaded.warnings {
@@ -110,8 +110,8 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
-            if !telemetry::goes_to_the_journal() {
-                telemetry::complain(format!("pgctl-agent: {error:#}"));
+            if !telemetry::stderr_is_journal() {
+                telemetry::print_error(format!("pgctl-agent: {error:#}"));
             }
             exit_code(&error)
         }
@@ -120,48 +120,48 @@ fn main() -> ExitCode {
 
 fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
     retire_old_server(&loaded)?;
-    let beside = arguments.beside.then(|| Beside::apply(&mut loaded.config));
+    let predecessor = arguments.beside.then(|| PredecessorInfo::apply(&mut loaded.config));
     let file = NodeFile {
         path: arguments.config,
-        beside: beside.transpose()?,
+        predecessor: predecessor.transpose()?,
         config: loaded.config,
     };
     match app::run(&file) {
         Err(error) if error.is::<Replaced>() => {
             tracing::info!("{error}");
-            let mut line = std::env::args_os();
+            let mut argv = std::env::args_os();
             // Executing the real path preserves the process name, which `/proc/self/exe` would change.
             let program = std::env::current_exe().ok().filter(|path| path.exists());
             let mut command = std::process::Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
-            let error = command.arg0(line.next().unwrap_or_default()).args(line).exec();
+            let error = command.arg0(argv.next().unwrap_or_default()).args(argv).exec();
             Err(anyhow::Error::new(error).context("could not restart the agent"))
         }
-        ended => ended,
+        result => result,
     }
 }
 
 /// Implements `--check-config`: validates the credentials and PostgreSQL settings, and prints a summary.
 fn check(loaded: &Loaded) -> ExitCode {
     if let Err(error) = credentials::trust(&loaded.config.security) {
-        telemetry::complain(format!("{error:#}"));
+        telemetry::print_error(format!("{error:#}"));
         return ExitCode::from(ConfigError::EXIT_CODE);
     }
     let postgres = loaded.config.postgres.as_ref();
-    let refused = postgres.map(|postgres| refused_settings(&server_config(&loaded.config, postgres, None)));
-    match refused {
-        Some(Ok(refused)) if !refused.is_empty() => {
-            telemetry::complain(format!(
+    let rejected = postgres.map(|postgres| rejected_settings(&server_config(&loaded.config, postgres, None)));
+    match rejected {
+        Some(Ok(rejected)) if !rejected.is_empty() => {
+            telemetry::print_error(format!(
                 "PostgreSQL rejects these settings:\n  {}",
-                refused.join("\n  ")
+                rejected.join("\n  ")
             ));
             return ExitCode::from(ConfigError::EXIT_CODE);
         }
         Some(Err(error @ agent_postgres::PgError::UnsupportedVersion { .. })) => {
-            telemetry::complain(error);
+            telemetry::print_error(error);
             return ExitCode::from(ConfigError::EXIT_CODE);
         }
         Some(Err(error)) => {
-            telemetry::complain(format!(
+            telemetry::print_error(format!(
                 "warning: could not validate the PostgreSQL settings: {error}"
             ));
         }
@@ -174,7 +174,7 @@ fn check(loaded: &Loaded) -> ExitCode {
 fn print(text: &str) -> ExitCode {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            telemetry::complain(format!(
+            telemetry::print_error(format!(
                 "pgctl-agent: could not write to standard output: {error}"
             ));
             ExitCode::FAILURE
@@ -189,9 +189,9 @@ fn exit_code(error: &anyhow::Error) -> ExitCode {
     if let Some(CloneError::Refused { .. }) = error.downcast_ref() {
         return ExitCode::from(CloneError::EXIT_CODE);
     }
-    let opened = error.downcast_ref::<OpenError>();
-    let unreadable = matches!(opened, Some(OpenError::TooOld { .. } | OpenError::Newer { .. }));
-    match unreadable || error.is::<TooOld>() {
+    let open_error = error.downcast_ref::<OpenError>();
+    let incompatible_state = matches!(open_error, Some(OpenError::TooOld { .. } | OpenError::Newer { .. }));
+    match incompatible_state || error.is::<TooOld>() {
         true => ExitCode::from(TooOld::EXIT_CODE),
         false => ExitCode::FAILURE,
     }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// The minimum interval between watchdog notifications. The unit's `WatchdogSec=` is several times longer.
-const EVERY: Duration = Duration::from_secs(1);
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 /// The extension of the stop timeout that each notification requests.
-const MORE_TIME_USEC: u32 = 20_000_000;
+const TIMEOUT_EXTENSION_USEC: u32 = 20_000_000;
 
 /// Once set, the role no longer replaces the shutdown status.
 static STOPPING: AtomicBool = AtomicBool::new(false);
@@ -36,14 +36,14 @@ pub fn stopping() {
 }
 
 /// Keeps extending the stop timeout. The unit's `TimeoutStopSec=` then applies only to a hung agent.
-pub async fn keep_stopping() -> Infallible {
+pub async fn extend_stop_timeout() -> Infallible {
     STOPPING.store(true, Ordering::Relaxed);
     loop {
         send(&[
-            NotifyState::ExtendTimeoutUsec(MORE_TIME_USEC),
+            NotifyState::ExtendTimeoutUsec(TIMEOUT_EXTENSION_USEC),
             NotifyState::Status("stopping PostgreSQL for system shutdown"),
         ]);
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(NOTIFY_INTERVAL).await;
     }
 }
 
@@ -51,7 +51,7 @@ pub async fn keep_stopping() -> Infallible {
 pub async fn keep_alive_without_a_cluster() -> Infallible {
     loop {
         send(&[NotifyState::Watchdog]);
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(NOTIFY_INTERVAL).await;
     }
 }
 
@@ -60,30 +60,30 @@ pub async fn keep_alive_without_a_cluster() -> Infallible {
 /// A notification is sent only if both the node loop and the lease thread have made progress, so the watchdog fires if
 /// either hangs. A witness has no node loop.
 pub async fn keep_alive(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
-    let mut turns = node.heartbeat.subscribe();
-    let mut leased = node.lease.turns();
-    let mut shown = String::new();
+    let mut heartbeats = node.heartbeat.subscribe();
+    let mut lease_iterations = node.lease.iterations();
+    let mut last_status = String::new();
     loop {
         let current = status(&node);
-        if current != shown && !STOPPING.load(Ordering::Relaxed) {
+        if current != last_status && !STOPPING.load(Ordering::Relaxed) {
             // A line break would begin another assignment.
             send(&[NotifyState::Status(&current.replace('\n', " "))]);
-            shown = current;
+            last_status = current;
         }
-        let turned = async {
-            tokio::time::sleep(EVERY).await;
+        let next_heartbeat = async {
+            tokio::time::sleep(NOTIFY_INTERVAL).await;
             if node.server.is_some() {
                 // This cannot fail, because `node` owns the sender.
-                let _ = turns.changed().await;
+                let _ = heartbeats.changed().await;
             }
         };
         tokio::select! {
-            () = turned => {}
+            () = next_heartbeat => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        let now = node.lease.turns();
-        if now != leased {
-            leased = now;
+        let now = node.lease.iterations();
+        if now != lease_iterations {
+            lease_iterations = now;
             send(&[NotifyState::Watchdog]);
         }
     }
@@ -101,7 +101,7 @@ fn status(node: &Node) -> String {
     match &pg.server {
         Server::Primary(primary) => {
             let timeline = primary.position.timeline;
-            let writes = if node.serves() {
+            let writes = if node.accepts_clients() {
                 "accepting"
             } else {
                 "not accepting"

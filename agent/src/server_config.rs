@@ -37,19 +37,19 @@ pub fn server_config(
 /// Returns the roles for replication and rewind. A standby cluster uses the role of its source cluster.
 #[must_use]
 pub fn credentials(state: &ClusterState) -> Credentials {
-    if let Some(following) = state.following.as_ref().filter(|_| state.follows_another_site()) {
+    if let Some(following) = state.following.as_ref().filter(|_| state.is_standby_cluster()) {
         let site = &following.site;
         return Credentials {
             replication_user: site.user.clone(),
             replication_password: site.password.clone(),
             rewind_user: site.user.clone(),
             rewind_password: site.password.clone(),
-            outside: site.tls.clone(),
+            source_tls_options: site.tls.clone(),
         };
     }
     let secrets = &state.secrets;
     Credentials {
-        outside: BTreeMap::new(),
+        source_tls_options: BTreeMap::new(),
         replication_user: "pgctl_replication".to_owned(),
         replication_password: secrets.replication_password.clone(),
         rewind_user: "pgctl_rewind".to_owned(),
@@ -81,25 +81,25 @@ pub fn member(config: &NodeConfig) -> Member {
 
 /// Returns the host names and addresses at which the server can be reached, for its certificate.
 #[must_use]
-pub fn names_of_server(config: &NodeConfig, postgres: &Postgres) -> Vec<String> {
+pub fn server_names(config: &NodeConfig, postgres: &Postgres) -> Vec<String> {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
     let host = host.map(|name| name.trim().to_owned());
-    let own = [postgres.advertise.host.clone(), postgres.listen.ip().to_string()];
-    let following = config.addresses.iter().flat_map(|addresses| &addresses.all);
-    let following = following.map(|address| address.ip.to_string());
-    let here = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    let configured = [postgres.advertise.host.clone(), postgres.listen.ip().to_string()];
+    let virtual_ips = config.addresses.iter().flat_map(|addresses| &addresses.all);
+    let virtual_ips = virtual_ips.map(|address| address.ip.to_string());
+    let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
     let mut names = Vec::new();
-    for name in own
+    for name in configured
         .into_iter()
         .chain(postgres.names.clone())
-        .chain(following)
+        .chain(virtual_ips)
         .chain(host)
-        .chain(here)
+        .chain(loopback)
     {
         // A host without a name has a placeholder, which is not valid in a certificate.
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '*');
-        let fits = !name.is_empty() && name.chars().all(plain);
-        if fits && !names.contains(&name) {
+        let is_valid = !name.is_empty() && name.chars().all(plain);
+        if is_valid && !names.contains(&name) {
             names.push(name);
         }
     }

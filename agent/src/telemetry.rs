@@ -52,10 +52,10 @@ pub fn start(log: &Log) -> Result<(), String> {
     );
     let filter = EnvFilter::try_new(directives).map_err(|error| format!("log.level: {error}"))?;
     let output = Output {
-        journal: goes_to_the_journal(),
+        journal: stderr_is_journal(),
     };
     if output.journal {
-        std::panic::set_hook(Box::new(move |panic| output.tell(CRITICAL, panic)));
+        std::panic::set_hook(Box::new(move |panic| output.print(CRITICAL, panic)));
     }
     let output = output.with_filter(is_logged);
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
@@ -67,9 +67,9 @@ pub fn start(log: &Log) -> Result<(), String> {
 }
 
 /// Prints an error to standard error, bypassing the logger.
-pub fn complain(why: impl Display) {
-    let journal = goes_to_the_journal();
-    Output { journal }.tell(ERROR, why);
+pub fn print_error(why: impl Display) {
+    let journal = stderr_is_journal();
+    Output { journal }.print(ERROR, why);
 }
 
 /// Returns whether standard error is connected to the journal.
@@ -77,12 +77,12 @@ pub fn complain(why: impl Display) {
 /// `$JOURNAL_STREAM` (systemd.exec(5)) is compared with the actual stream, because a parent process may have redirected
 /// it.
 #[must_use]
-pub fn goes_to_the_journal() -> bool {
-    let Some(named) = std::env::var_os("JOURNAL_STREAM") else {
+pub fn stderr_is_journal() -> bool {
+    let Some(journal_stream) = std::env::var_os("JOURNAL_STREAM") else {
         return false;
     };
     std::fs::metadata("/proc/self/fd/2")
-        .is_ok_and(|stream| *named == *format!("{}:{}", stream.dev(), stream.ino()))
+        .is_ok_and(|stream| *journal_stream == *format!("{}:{}", stream.dev(), stream.ino()))
 }
 
 /// Standard error. If it is the journal, each line gets a priority prefix.
@@ -92,14 +92,14 @@ struct Output {
 }
 
 impl Output {
-    fn tell(self, priority: &'static str, text: impl Display) {
+    fn print(self, priority: &'static str, text: impl Display) {
         let mut lines = self.lines(priority);
         // There is nowhere to report a failure.
         let _ = lines.write_all(format!("{text}\n").as_bytes());
     }
 
-    fn lines(self, priority: &'static str) -> Lines<Stderr> {
-        Lines {
+    fn lines(self, priority: &'static str) -> PriorityPrefix<Stderr> {
+        PriorityPrefix {
             priority: if self.journal { priority } else { "" },
             to: std::io::stderr(),
         }
@@ -107,7 +107,7 @@ impl Output {
 }
 
 impl MakeWriter<'_> for Output {
-    type Writer = OneLine<Lines<Stderr>>;
+    type Writer = OneLine<PriorityPrefix<Stderr>>;
 
     fn make_writer(&self) -> Self::Writer {
         OneLine(self.lines(INFO))
@@ -140,23 +140,23 @@ impl<W: Write> Write for OneLine<W> {
 }
 
 /// A writer that prefixes each line with a priority. Each write must consist of complete lines.
-struct Lines<W> {
+struct PriorityPrefix<W> {
     priority: &'static str,
     to: W,
 }
 
-impl<W: Write> Write for Lines<W> {
+impl<W: Write> Write for PriorityPrefix<W> {
     fn write(&mut self, text: &[u8]) -> std::io::Result<usize> {
         if self.priority.is_empty() {
             return self.to.write(text);
         }
         // Use a single write, so that lines from other threads are not interleaved.
-        let mut marked = Vec::with_capacity(text.len() + 8);
+        let mut prefixed = Vec::with_capacity(text.len() + 8);
         for line in text.split_inclusive(|byte| *byte == b'\n') {
-            marked.extend_from_slice(self.priority.as_bytes());
-            marked.extend_from_slice(line);
+            prefixed.extend_from_slice(self.priority.as_bytes());
+            prefixed.extend_from_slice(line);
         }
-        self.to.write_all(&marked)?;
+        self.to.write_all(&prefixed)?;
         Ok(text.len())
     }
 
@@ -178,7 +178,7 @@ mod tests {
     }
 
     fn written(priority: &'static str, text: &str) -> String {
-        let mut lines = Lines {
+        let mut lines = PriorityPrefix {
             priority,
             to: Vec::new(),
         };
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_reads_a_priority_before_each_line() {
+    fn prefixes_each_journal_line_with_priority() {
         assert_eq!(written(ERROR, "a\nb\n"), "<3>a\n<3>b\n");
     }
 
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_reads_the_text_alone() {
+    fn omits_prefix_outside_the_journal() {
         assert_eq!(written("", "a\nb\n"), "a\nb\n");
     }
 }

@@ -1,7 +1,7 @@
 //! Fuzzes the socket of `pgctl-wal`. No request may be falsely acknowledged as archived, and the archive must keep
 //! responding.
 
-use agent_archive::{Archive, ArchiveConfig, Sight};
+use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
 use futures::future::BoxFuture;
@@ -16,9 +16,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-const QUESTIONS: &[&str] = &[
+const REQUESTS: &[&str] = &[
     "push pg_wal/000000010000000000000001\n",
     "push pg_wal/000000010000000000000001.00000028.backup\n",
     "push ../../../../etc/passwd\n",
@@ -30,24 +30,24 @@ const QUESTIONS: &[&str] = &[
 ];
 
 /// A server without data, so nothing can be archived.
-struct Nothing;
+struct EmptySource;
 
-fn none<T>() -> BoxFuture<'static, Result<T, String>> {
+fn no_server<T>() -> BoxFuture<'static, Result<T, String>> {
     Box::pin(async { Err("there is no server".to_owned()) })
 }
 
-impl BackupSource for Nothing {
+impl BackupSource for EmptySource {
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
-        none()
+        no_server()
     }
     fn stream(&self, _: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
-        none()
+        no_server()
     }
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {
-        none()
+        no_server()
     }
     fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
-        none()
+        no_server()
     }
     fn history_of(&self, _: TimelineId) -> Option<TimelineHistory> {
         None
@@ -55,7 +55,7 @@ impl BackupSource for Nothing {
     fn identity(&self) -> Option<(SystemId, bool)> {
         Some((SystemId(7_000_000_000_000_000_001), false))
     }
-    fn at_low_priority(&self, program: &str) -> std::process::Command {
+    fn low_priority_command(&self, program: &str) -> std::process::Command {
         std::process::Command::new(program)
     }
     fn segment_bytes(&self) -> Option<u64> {
@@ -63,22 +63,22 @@ impl BackupSource for Nothing {
     }
 }
 
-fn question() -> impl Strategy<Value = Vec<u8>> {
-    let valid = || prop::sample::select(QUESTIONS);
+fn any_request() -> impl Strategy<Value = Vec<u8>> {
+    let valid = || prop::sample::select(REQUESTS);
     prop_oneof![
-        6 => valid().prop_flat_map(|question| mangled::bytes(question.as_bytes())),
-        2 => valid().prop_map(|question| question.as_bytes().to_vec()),
+        6 => valid().prop_flat_map(|request| mangled::bytes(request.as_bytes())),
+        2 => valid().prop_map(|request| request.as_bytes().to_vec()),
         1 => prop::collection::vec(any::<u8>(), 0..300),
         1 => (1..20_000_usize).prop_map(|length| vec![b'x'; length]),
     ]
 }
 
 /// Returns the reply, which is empty if the connection was closed without one.
-fn ask(socket: &Path, question: &[u8]) -> Vec<u8> {
+fn send_request(socket: &Path, request: &[u8]) -> Vec<u8> {
     let mut stream = UnixStream::connect(socket).expect("it listens");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
     // The agent may stop reading an oversized request.
-    let _ = stream.write_all(question);
+    let _ = stream.write_all(request);
     let _ = stream.shutdown(Shutdown::Write);
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
@@ -86,10 +86,10 @@ fn ask(socket: &Path, question: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn rubbish_archives_nothing_and_stops_nothing() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn garbage_is_not_archived_and_causes_no_outage() {
+    let temp = tempfile::tempdir().expect("a folder");
     let dir = |name: &str| {
-        let path = folder.path().join(name);
+        let path = temp.path().join(name);
         std::fs::create_dir(&path).expect("a folder");
         path
     };
@@ -102,7 +102,7 @@ fn rubbish_archives_nothing_and_stops_nothing() {
         node: "n1".to_owned(),
         data_dir: data,
         state_dir: state,
-        socket: folder.path().join("wal.sock"),
+        socket: temp.path().join("wal.sock"),
         owner: (
             nix::unistd::Uid::effective().as_raw(),
             nix::unistd::Gid::effective().as_raw(),
@@ -111,15 +111,15 @@ fn rubbish_archives_nothing_and_stops_nothing() {
         connector: Default::default(),
     };
     let socket = config.socket.clone();
-    let sight = Sight {
-        holds: true,
+    let view = ArchiveView {
+        is_holder: true,
         cluster_id: "c".to_owned(),
-        ..Sight::default()
+        ..ArchiveView::default()
     };
-    let _archive = Archive::start(config, Arc::new(Nothing), move || sight.clone()).expect("it starts");
+    let _archive = Archive::start(config, Arc::new(EmptySource), move || view.clone()).expect("it starts");
     let begun = Instant::now();
     while !socket.exists() {
-        assert!(begun.elapsed() < PATIENCE, "it does not listen");
+        assert!(begun.elapsed() < TIMEOUT, "it does not listen");
         std::thread::sleep(Duration::from_millis(5));
     }
     // Idle connections must not block other clients.
@@ -130,21 +130,21 @@ fn rubbish_archives_nothing_and_stops_nothing() {
     let cases = config.cases;
     let mut runner = TestRunner::new(config);
     for _ in 0..cases {
-        let question = question().new_tree(&mut runner).expect("a case").current();
-        let answer = String::from_utf8_lossy(&ask(&socket, &question)).into_owned();
-        let shown = String::from_utf8_lossy(&question);
+        let request = any_request().new_tree(&mut runner).expect("a case").current();
+        let answer = String::from_utf8_lossy(&send_request(&socket, &request)).into_owned();
+        let printable = String::from_utf8_lossy(&request);
         assert_ne!(
             answer, "ok\n",
-            "{shown}: nothing is there that could have been archived"
+            "{printable}: nothing is there that could have been archived"
         );
-        assert!(!answer.starts_with("content "), "{shown}: {answer}");
-        assert!(!answer.contains("secret"), "{shown}: {answer}");
+        assert!(!answer.starts_with("content "), "{printable}: {answer}");
+        assert!(!answer.contains("secret"), "{printable}: {answer}");
         assert!(
             answer.is_empty() || answer.lines().count() == 1 && answer.ends_with('\n'),
-            "{shown}: {answer}"
+            "{printable}: {answer}"
         );
     }
-    let answer = ask(&socket, b"get 000000010000000000000001\n");
+    let answer = send_request(&socket, b"get 000000010000000000000001\n");
     assert!(!answer.is_empty(), "it answers no more");
     drop(silent);
 }

@@ -27,7 +27,7 @@ mod world;
 
 use world::{Outcome, Plan, run};
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().and_then(|text| text.parse().ok())
 }
 
@@ -49,8 +49,8 @@ fn run_all(seeds: std::ops::Range<u64>, plan: Plan) -> Vec<Outcome> {
 }
 
 #[test]
-fn no_seed_breaks_safety_and_every_group_comes_back() {
-    if let Some(seed) = number("PGCTL_RAFT_SEED") {
+fn all_seeds_are_safe_and_recover() {
+    if let Some(seed) = env_number("PGCTL_RAFT_SEED") {
         for nodes in [3, 5] {
             println!(
                 "{:#?}",
@@ -65,7 +65,7 @@ fn no_seed_breaks_safety_and_every_group_comes_back() {
         }
         return;
     }
-    let seeds = number("PGCTL_RAFT_SEEDS").unwrap_or(12);
+    let seeds = env_number("PGCTL_RAFT_SEEDS").unwrap_or(12);
     for nodes in [3, 5] {
         let outcomes = run_all(
             0..seeds,
@@ -105,7 +105,7 @@ fn no_seed_breaks_safety_and_every_group_comes_back() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_messages_at_the_same_times() {
+fn runs_are_deterministic() {
     for seed in 0..4 {
         let (one, two) = (run(seed, Plan::default()), run(seed, Plan::default()));
         assert_eq!(one.trace, two.trace, "seed {seed}");
@@ -119,7 +119,7 @@ fn the_same_seed_gives_the_same_messages_at_the_same_times() {
 }
 
 #[test]
-fn a_disk_that_forgets_what_it_acknowledged_is_caught() {
+fn detects_disk_that_loses_acknowledged_writes() {
     let plan = Plan {
         forgetful_disks: true,
         ..Plan::default()

@@ -2,25 +2,25 @@
 
 use agent::incarnation;
 use agent::lease::PledgeFile;
-use agent_consensus::{ConsensusRoom, RaftTiming, StartConfig};
+use agent_consensus::{ConsensusStartup, RaftTiming, StartConfig};
 use agent_core::cluster::{Member, MemberKind, Settings};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 #[test]
-fn the_state_directory_of_0b0d566_is_taken_over() {
-    take_over("tests/released/state");
+fn loads_state_directory_of_0b0d566() {
+    assert_state_loads("tests/released/state");
 }
 
 #[test]
-fn the_state_directory_of_869b924_is_taken_over() {
-    take_over("tests/released/869b924/state");
+fn loads_state_directory_of_869b924() {
+    assert_state_loads("tests/released/869b924/state");
 }
 
 #[test]
 fn the_state_directory_of_48344fd7_is_taken_over() {
-    take_over("tests/released/48344fd7/state");
+    assert_state_loads("tests/released/48344fd7/state");
 }
 
 #[test]
@@ -33,18 +33,18 @@ fn the_node_configuration_of_48344fd7_keeps_its_keys_and_values() {
     assert!(lost.is_empty(), "{lost:?} are not in {dump}");
 }
 
-fn take_over(fixture: &str) {
+fn assert_state_loads(fixture: &str) {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture);
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a folder");
     for file in fs::read_dir(released).expect("the fixture") {
         let file = file.expect("an entry");
-        fs::copy(file.path(), folder.path().join(file.file_name())).expect("copied");
+        fs::copy(file.path(), dir.path().join(file.file_name())).expect("copied");
     }
-    let identity = fs::read_to_string(folder.path().join("identity.json")).expect("text");
+    let identity = fs::read_to_string(dir.path().join("identity.json")).expect("text");
     let identity = identity.lines().nth(1).expect("it is sealed");
     let identity: serde_json::Value = serde_json::from_str(identity).expect("JSON");
     let config = StartConfig {
-        state_dir: folder.path().to_owned(),
+        state_dir: dir.path().to_owned(),
         cluster_name: "released".to_owned(),
         member: Member {
             name: identity["name"].as_str().expect("a name").to_owned(),
@@ -65,10 +65,10 @@ fn take_over(fixture: &str) {
         start_id: 1,
         connector: Default::default(),
     };
-    ConsensusRoom::open(config)
+    ConsensusStartup::open(config)
         .map(drop)
         .expect("identity and log are read");
-    let pledge = PledgeFile::new(folder.path()).load().expect("read");
+    let pledge = PledgeFile::new(dir.path()).load().expect("read");
     assert!(!pledge.promise_limit.is_zero(), "{pledge:?}");
-    assert!(incarnation::next(folder.path()).expect("counted") > 1);
+    assert!(incarnation::next(dir.path()).expect("counted") > 1);
 }

@@ -11,21 +11,21 @@ fn root() -> PathBuf {
         .to_owned()
 }
 
-fn sources(below: &str) -> Vec<(PathBuf, String)> {
+fn sources(subdir: &str) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    let mut folders = vec![root().join(below)];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display())) {
+    let mut pending = vec![root().join(subdir)];
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display())) {
             let path = entry.expect("an entry").path();
             if path.is_dir() {
-                folders.push(path);
+                pending.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let text = fs::read_to_string(&path).expect("readable");
                 found.push((path, text));
             }
         }
     }
-    assert!(!found.is_empty(), "no sources below {below}");
+    assert!(!found.is_empty(), "no sources below {subdir}");
     found
 }
 
@@ -34,8 +34,8 @@ const LINES_MAX: usize = 600;
 
 #[test]
 fn no_file_is_too_long() {
-    for below in ["agent", "bench", "ctl/src", "proto/src", "tests"] {
-        for (path, text) in sources(below) {
+    for subdir in ["agent", "bench", "ctl/src", "proto/src", "tests"] {
+        for (path, text) in sources(subdir) {
             let lines = text.lines().count();
             assert!(
                 lines <= LINES_MAX,
@@ -120,7 +120,7 @@ fn reason_ids() -> Vec<String> {
 }
 
 #[test]
-fn every_reason_is_explained_and_every_explanation_has_a_reason() {
+fn reason_ids_match_documentation() {
     let page = fs::read_to_string(root().join("docs/reasons.md")).expect("docs/reasons.md");
     let explained: Vec<String> = page
         .lines()

@@ -80,7 +80,7 @@ pub const fn host(id: &'static str, severity: Severity, inspect: fn() -> Vec<Hos
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Common {
+pub struct CheckArgs {
     /// Connection string, URI or database name of the server, as in psql
     #[arg(default_value = "")]
     string: String,
@@ -89,8 +89,8 @@ pub struct Common {
     threshold: Severity,
 }
 
-impl Common {
-    pub fn names_a_server(&self) -> bool {
+impl CheckArgs {
+    pub fn has_connection_string(&self) -> bool {
         !self.string.is_empty()
     }
 }
@@ -107,7 +107,7 @@ struct Finding {
 
 /// A check that could not run, so its result is unknown.
 #[derive(Serialize)]
-struct Unanswered {
+struct FailedCheck {
     id: &'static str,
     database: Option<String>,
     why: String,
@@ -116,12 +116,12 @@ struct Unanswered {
 #[derive(Default, Serialize)]
 struct Report {
     findings: Vec<Finding>,
-    unanswered: Vec<Unanswered>,
+    unanswered: Vec<FailedCheck>,
 }
 
 impl Report {
-    async fn ask(&mut self, client: &Client, database: Option<&str>, checks: &[Check]) {
-        let own = || database.map(str::to_owned);
+    async fn run_checks(&mut self, client: &Client, database: Option<&str>, checks: &[Check]) {
+        let database_name = || database.map(str::to_owned);
         for check in checks {
             let ((Source::Server(sql), None) | (Source::Database(sql), Some(_))) = (check.source, database)
             else {
@@ -131,13 +131,13 @@ impl Report {
                 Ok(rows) => self.findings.extend(rows.iter().map(|row| Finding {
                     id: check.id,
                     severity: check.severity,
-                    database: own(),
+                    database: database_name(),
                     evidence: row[0].clone().unwrap_or_default(),
                     mend: row[1].clone().unwrap_or_default(),
                 })),
-                Err(error) => self.unanswered.push(Unanswered {
+                Err(error) => self.unanswered.push(FailedCheck {
                     id: check.id,
-                    database: own(),
+                    database: database_name(),
                     why: cause(&error),
                 }),
             }
@@ -160,25 +160,25 @@ impl Report {
 
     fn show(&self) -> Result<(), Failure> {
         for finding in &self.findings {
-            let place = finding
+            let location = finding
                 .database
                 .as_ref()
                 .map_or_else(String::new, |name| format!(" in {name}"));
             let severity = finding.severity.name();
             output::line(format!(
-                "{severity}: {}{place} [{}]",
+                "{severity}: {}{location} [{}]",
                 finding.evidence, finding.id
             ))?;
             output::line(format!("  hint: {}", finding.mend))?;
         }
-        for question in &self.unanswered {
-            let place = question
+        for failed in &self.unanswered {
+            let location = failed
                 .database
                 .as_ref()
                 .map_or_else(String::new, |name| format!(" in {name}"));
             output::line(format!(
-                "unknown: could not run check \"{}\"{place}: {}",
-                question.id, question.why
+                "unknown: could not run check \"{}\"{location}: {}",
+                failed.id, failed.why
             ))?;
         }
         match self.findings.is_empty() && self.unanswered.is_empty() {
@@ -192,8 +192,8 @@ impl Report {
 ///
 /// # Errors
 /// Fails if the server is unreachable.
-pub async fn run(format: Format, args: &Common, checks: &[Check]) -> Result<ExitCode, Failure> {
-    let report = look(args, checks).await?;
+pub async fn run(format: Format, args: &CheckArgs, checks: &[Check]) -> Result<ExitCode, Failure> {
+    let report = collect_report(args, checks).await?;
     match format {
         Format::Json => output::json(&report)?,
         Format::Table => report.show()?,
@@ -210,19 +210,19 @@ pub async fn run(format: Format, args: &Common, checks: &[Check]) -> Result<Exit
 ///
 /// # Errors
 /// Fails if the server is unreachable.
-pub async fn metrics(name: &str, args: &Common, checks: &[Check]) -> Result<ExitCode, Failure> {
-    let report = look(args, checks).await?;
+pub async fn metrics(name: &str, args: &CheckArgs, checks: &[Check]) -> Result<ExitCode, Failure> {
+    let report = collect_report(args, checks).await?;
     output::line(format!(
         "# HELP {name} Number of problems found on the server, by check."
     ))?;
     output::line(format!("# TYPE {name} gauge"))?;
     for check in checks {
-        let was_skipped = matches!(check.source, Source::Host(_)) && args.names_a_server();
+        let was_skipped = matches!(check.source, Source::Host(_)) && args.has_connection_string();
         if was_skipped
             || report
                 .unanswered
                 .iter()
-                .any(|question| question.id == check.id || question.id == "connect")
+                .any(|failed| failed.id == check.id || failed.id == "connect")
         {
             continue;
         }
@@ -240,22 +240,22 @@ pub async fn metrics(name: &str, args: &Common, checks: &[Check]) -> Result<Exit
     Ok(ExitCode::SUCCESS)
 }
 
-async fn look(args: &Common, checks: &[Check]) -> Result<Report, Failure> {
+async fn collect_report(args: &CheckArgs, checks: &[Check]) -> Result<Report, Failure> {
     const DATABASES: &str =
         "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1";
-    let server = Server::of(&args.string)?;
+    let server = Server::parse(&args.string)?;
     let client = server.connect(None).await?;
     let mut report = Report::default();
-    report.ask(&client, None, checks).await;
-    if !args.names_a_server() {
+    report.run_checks(&client, None, checks).await;
+    if !args.has_connection_string() {
         report.inspect_host(checks);
     }
     let names = client.rows(DATABASES).await;
     let names = names.map_err(|error| Failure::refused("no-databases", cause(&error)))?;
     for name in names.into_iter().flatten().flatten() {
         match server.connect(Some(&name)).await {
-            Ok(client) => report.ask(&client, Some(&name), checks).await,
-            Err(failure) => report.unanswered.push(Unanswered {
+            Ok(client) => report.run_checks(&client, Some(&name), checks).await,
+            Err(failure) => report.unanswered.push(FailedCheck {
                 id: "connect",
                 database: Some(name),
                 why: failure.message(),

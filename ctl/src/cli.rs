@@ -264,7 +264,7 @@ impl Globals {
     /// Fails if the endpoints or credentials are invalid.
     pub fn session(&self) -> Result<Session, Failure> {
         let endpoints = crate::context::endpoints(self.endpoint.as_deref(), self.cluster.as_deref())?;
-        let trust = crate::proof::trust(
+        let trust = crate::credentials::trust(
             self.secret_file.as_deref(),
             self.cluster.as_deref(),
             self.plaintext,

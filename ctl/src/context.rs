@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// The default gRPC port of agents.
 const DEFAULT_PORT: u16 = 7432;
 /// The file in which an agent started by systemd publishes the addresses of all agents.
-const OF_THIS_MACHINE: &str = "/run/pgctl/endpoints";
+const LOCAL_ENDPOINTS_FILE: &str = "/run/pgctl/endpoints";
 
 /// The saved connection settings for one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub struct Contexts {
 
 impl Contexts {
     /// Returns the context of the named cluster, or the default context. Returns `None` if it was never saved.
-    pub fn of(&self, cluster: Option<&str>) -> Option<Context> {
+    pub fn get(&self, cluster: Option<&str>) -> Option<Context> {
         match cluster {
             Some(name) => self.clusters.get(name).cloned(),
             None => (!self.endpoints.is_empty()).then(|| Context {
@@ -85,7 +85,7 @@ pub fn path() -> Result<PathBuf, Failure> {
 /// Fails if the file is unreadable or invalid, or does not contain the named cluster.
 pub fn load(cluster: Option<&str>) -> Result<Option<Context>, Failure> {
     let contexts = load_all()?.unwrap_or_default();
-    match (contexts.of(cluster), cluster) {
+    match (contexts.get(cluster), cluster) {
         (None, Some(name)) => {
             let known: Vec<&str> = contexts.clusters.keys().map(String::as_str).collect();
             Err(Failure::usage(format!(
@@ -107,16 +107,16 @@ pub fn load(cluster: Option<&str>) -> Result<Option<Context>, Failure> {
 /// Fails if the file is unreadable or invalid.
 pub fn load_all() -> Result<Option<Contexts>, Failure> {
     let path = path()?;
-    let shown = path.display();
+    let path_display = path.display();
     match limits::read_to_string(&path) {
         Ok(text) => toml::from_str(&text).map(Some).map_err(|error| {
             Failure::usage(format!(
-                "invalid context file \"{shown}\": {}; correct the file, or remove it and run \"pgctl context set\"",
+                "invalid context file \"{path_display}\": {}; correct the file, or remove it and run \"pgctl context set\"",
                 error.message()
             ))
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Failure::usage(format!("could not read context file \"{shown}\": {error}"))),
+        Err(error) => Err(Failure::usage(format!("could not read context file \"{path_display}\": {error}"))),
     }
 }
 
@@ -147,14 +147,14 @@ pub fn endpoints(given: Option<&str>, cluster: Option<&str>) -> Result<Vec<Strin
     }
     match load(cluster) {
         Ok(Some(context)) => parse(context.endpoints.iter().map(String::as_str)),
-        Ok(None) => Ok(of_this_machine(Path::new(OF_THIS_MACHINE))),
+        Ok(None) => Ok(local_endpoints(Path::new(LOCAL_ENDPOINTS_FILE))),
         Err(failure) => Err(failure),
     }
 }
 
 /// Returns the addresses that the local agent has published. Falls back to `PGCTL_PEER__LISTEN`, and then to the
 /// default port on localhost.
-fn of_this_machine(file: &Path) -> Vec<String> {
+fn local_endpoints(file: &Path) -> Vec<String> {
     limits::read_to_string(file)
         .ok()
         .and_then(|text| parse(text.trim().split(',')).ok())
@@ -181,7 +181,7 @@ pub fn parse<'a>(given: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>
 }
 
 fn endpoint(given: &str) -> Result<String, Failure> {
-    let wrong = || {
+    let invalid = || {
         Failure::usage(format!(
             "invalid endpoint {given:?}: expected HOST:PORT, such as 10.0.0.1:{DEFAULT_PORT}"
         ))
@@ -197,11 +197,11 @@ fn endpoint(given: &str) -> Result<String, Failure> {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.chars().all(plain),
     };
-    let port = port.map_or(Ok(DEFAULT_PORT), |port| port.parse::<u16>().map_err(|_| wrong()))?;
+    let port = port.map_or(Ok(DEFAULT_PORT), |port| port.parse::<u16>().map_err(|_| invalid()))?;
     if name && port > 0 {
         Ok(format!("{host}:{port}"))
     } else {
-        Err(wrong())
+        Err(invalid())
     }
 }
 
@@ -210,18 +210,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_agent_of_this_machine_is_asked_where_it_says() {
+    fn reads_local_endpoints_or_falls_back_to_localhost() {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
         let found = |text: &str| {
             std::fs::write(&file, text).expect("writable");
-            of_this_machine(file.path())
+            local_endpoints(file.path())
         };
         assert_eq!(found("10.0.0.1:7432,n2:7432\n"), ["10.0.0.1:7432", "n2:7432"]);
         for nothing in ["", "\n", "no endpoint at all\n"] {
             assert_eq!(found(nothing), ["127.0.0.1:7432"], "{nothing:?}");
         }
         assert_eq!(
-            of_this_machine(Path::new("/nowhere/endpoints")),
+            local_endpoints(Path::new("/nowhere/endpoints")),
             ["127.0.0.1:7432"]
         );
     }
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_endpoint_is_refused() {
+    fn rejects_invalid_endpoints() {
         for given in [
             "",
             ",",
@@ -256,7 +256,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_taken_for_an_endpoint_is_one(
+        fn parsed_endpoints_are_valid_addresses(
             given in prop_oneof![mangled::any_text(0..40), mangled::text("n1, 10.0.0.2:17432,[::1]:7")],
         ) {
             if let Ok(endpoints) = parse(given.split(',')) {
@@ -271,7 +271,7 @@ mod tests {
         }
 
         #[test]
-        fn any_context_file_is_read_or_refused(
+        fn parsed_context_files_round_trip(
             text in prop_oneof![mangled::any_text(0..60), mangled::text("endpoints = [\"n1:7432\"]\n")],
         ) {
             if let Ok(context) = toml::from_str::<Context>(&text) {

@@ -1,6 +1,6 @@
 //! The ways in which a command can fail, and their exit codes. The codes are stable, because scripts depend on them.
 
-use crate::output::plain;
+use crate::output::escape_control;
 use std::process::ExitCode;
 use tonic::Status;
 
@@ -11,19 +11,19 @@ pub enum Failure {
     Refused {
         id: String,
         message: String,
-        next: String,
+        hint: String,
     },
     /// The command line is invalid. Exit code 2, the same as clap's.
     Usage { message: String },
     /// The request was sent, but it is unknown whether it was executed. Exit code 3.
-    Unknown { message: String, next: String },
+    Unknown { message: String, hint: String },
     /// No agent could be reached. Exit code 4.
     Unreachable { tried: Vec<String> },
     /// The operator declined the confirmation. Exit code 5.
     Declined,
     /// The requested WAL file definitely does not exist. Exit code 1, without a message, because recovery routinely
     /// requests missing files.
-    Absent,
+    WalNotFound,
     /// Recovery must abort rather than complete. Exit code 200, which PostgreSQL treats as fatal.
     StopRecovery { message: String },
     /// The reader of standard output has closed it. Exit code 0, so that `pgctl events | head` succeeds.
@@ -47,7 +47,7 @@ impl Failure {
         Failure::Refused {
             id: id.to_owned(),
             message: message.into(),
-            next: String::new(),
+            hint: String::new(),
         }
     }
 
@@ -65,21 +65,21 @@ impl Failure {
 
     /// Converts an error returned by an agent. Returns `None` if the status did not come from an agent, as after a
     /// broken connection or a timeout.
-    pub fn of_agent(status: &Status) -> Option<Failure> {
+    pub fn from_agent_status(status: &Status) -> Option<Failure> {
         let id = status.metadata().get("pgctl-id")?.to_str().ok()?.to_owned();
-        let next = status
+        let hint = status
             .metadata()
             .get_bin("pgctl-next-bin")
             .and_then(|value| value.to_bytes().ok());
-        let next = next
+        let hint = hint
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .unwrap_or_default();
         // The message can quote a name or reason.
         let message = limits::one_line(status.message());
         Some(if id == "outcome-unknown" {
-            Failure::Unknown { message, next }
+            Failure::Unknown { message, hint }
         } else {
-            Failure::Refused { id, message, next }
+            Failure::Refused { id, message, hint }
         })
     }
 
@@ -91,14 +91,14 @@ impl Failure {
             | Failure::Unknown { message, .. }
             | Failure::StopRecovery { message } => message.clone(),
             Failure::Unreachable { tried } => tried.join("; "),
-            Failure::Declined | Failure::OutputClosed | Failure::Absent => String::new(),
+            Failure::Declined | Failure::OutputClosed | Failure::WalNotFound => String::new(),
         }
     }
 
     pub fn code(&self) -> u8 {
         match self {
             Failure::OutputClosed => 0,
-            Failure::Refused { .. } | Failure::Absent => 1,
+            Failure::Refused { .. } | Failure::WalNotFound => 1,
             Failure::Usage { .. } => 2,
             Failure::Unknown { .. } => 3,
             Failure::Unreachable { .. } => 4,
@@ -109,24 +109,24 @@ impl Failure {
 
     /// Prints the failure on standard error, and returns the exit code.
     pub fn report(&self) -> ExitCode {
-        let next = match self {
-            Failure::Refused { message, next, .. } => {
-                eprintln!("pgctl: {}", plain(message));
-                next.as_str()
+        let advice = match self {
+            Failure::Refused { message, hint: advice, .. } => {
+                eprintln!("pgctl: {}", escape_control(message));
+                advice.as_str()
             }
             Failure::Usage { message } => {
-                eprintln!("pgctl: {}", plain(message));
+                eprintln!("pgctl: {}", escape_control(message));
                 ""
             }
-            Failure::Unknown { message, next } => {
-                eprintln!("pgctl: the outcome is unknown: {}", plain(message));
-                next
+            Failure::Unknown { message, hint: advice } => {
+                eprintln!("pgctl: the outcome is unknown: {}", escape_control(message));
+                advice
             }
             Failure::Unreachable { tried } => {
                 let (summary, hint) = connection_failure(tried);
                 eprintln!("pgctl: {summary}:");
                 for line in tried {
-                    eprintln!("  {}", plain(line));
+                    eprintln!("  {}", escape_control(line));
                 }
                 hint
             }
@@ -138,10 +138,10 @@ impl Failure {
                 eprintln!("pgctl: {message}");
                 "Recovery cannot continue. Fix the cause, then start the server again."
             }
-            Failure::OutputClosed | Failure::Absent => "",
+            Failure::OutputClosed | Failure::WalNotFound => "",
         };
-        if !next.is_empty() {
-            eprintln!("  next: {}", plain(next));
+        if !advice.is_empty() {
+            eprintln!("  next: {}", escape_control(advice));
         }
         ExitCode::from(self.code())
     }
@@ -173,14 +173,14 @@ mod tests {
             .metadata_mut()
             .insert("pgctl-id", tonic::metadata::MetadataValue::from_static("paused"));
         assert_eq!(
-            Failure::of_agent(&status),
+            Failure::from_agent_status(&status),
             Some(Failure::refused("paused", "paused: a\\nb"))
         );
     }
 
     #[test]
     fn a_rejected_credential_gets_its_own_hint() {
-        let expired = trust::refused(&std::io::Error::other("CertificateExpired")).expect("a refusal");
+        let expired = trust::authentication_error(&std::io::Error::other("CertificateExpired")).expect("a refusal");
         let tried = ["n1: connection timed out".to_owned(), format!("n2: {expired}")];
         assert!(connection_failure(&tried).1.contains("--secret-file"));
         assert!(connection_failure(&tried[..1]).1.contains("--endpoint"));

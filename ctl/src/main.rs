@@ -15,7 +15,7 @@ mod output;
 mod ownership;
 mod pg_tools;
 mod private_output;
-mod proof;
+mod credentials;
 mod quantity;
 mod recovery_wait;
 #[cfg(test)]
@@ -35,8 +35,8 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args_os()
         .map(|word| word.to_string_lossy().into_owned())
         .collect();
-    if let Some(pointer) = commands::pg_ctl::pointer(&arguments) {
-        return Failure::Usage { message: pointer }.report();
+    if let Some(hint) = commands::pg_ctl::pg_ctl_hint(&arguments) {
+        return Failure::Usage { message: hint }.report();
     }
     let cli = cli::Cli::parse();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
         Err(failure) => {
             let code = failure.report();
             if let (true, Failure::Refused { id, .. }) = (json, &failure) {
-                eprintln!("  id: {}", output::plain(id));
+                eprintln!("  id: {}", output::escape_control(id));
             }
             code
         }

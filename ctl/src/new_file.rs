@@ -21,12 +21,12 @@ impl NewFile {
     /// # Errors
     /// Fails if the file already exists or cannot be created.
     pub fn create(path: &Path, mode: u32) -> Result<NewFile, Failure> {
-        let made = OpenOptions::new()
+        let opened = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(mode)
             .open(path);
-        match made {
+        match opened {
             Ok(file) => Ok(NewFile {
                 file,
                 path: path.to_owned(),
@@ -41,8 +41,8 @@ impl NewFile {
     }
 
     /// Appends to the file.
-    pub fn write(&mut self, piece: &[u8]) -> std::io::Result<()> {
-        self.file.write_all(piece)
+    pub fn write(&mut self, chunk: &[u8]) -> std::io::Result<()> {
+        self.file.write_all(chunk)
     }
 
     /// Returns a handle to use as a child process's standard output.
@@ -81,16 +81,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_stays_only_when_it_is_whole_and_nothing_is_written_over() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("orders.dump");
-        let mut broken = NewFile::create(&path, 0o600).expect("it is new");
-        broken.write(b"half").expect("the write succeeds");
-        drop(broken);
+    fn keeps_only_finished_files_and_never_overwrites() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("orders.dump");
+        let mut incomplete = NewFile::create(&path, 0o600).expect("it is new");
+        incomplete.write(b"half").expect("the write succeeds");
+        drop(incomplete);
         assert!(!path.exists());
-        let mut whole = NewFile::create(&path, 0o600).expect("the incomplete file was removed");
-        whole.write(b"whole").expect("there is room");
-        whole.finish().expect("it is written");
+        let mut complete = NewFile::create(&path, 0o600).expect("the incomplete file was removed");
+        complete.write(b"whole").expect("there is room");
+        complete.finish().expect("it is written");
         assert!(NewFile::create(&path, 0o600).is_err());
         assert_eq!(std::fs::read(&path).expect("it stays"), b"whole");
     }

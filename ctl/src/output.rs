@@ -8,7 +8,7 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 /// The minimum interval between redraws of a [`Meter`].
-const TELL: Duration = Duration::from_millis(250);
+const METER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The form of what a command prints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -21,7 +21,7 @@ pub enum Format {
 
 /// Writes `text` and a newline to standard output, with terminal control characters escaped.
 pub fn line(text: impl AsRef<str>) -> Result<(), Failure> {
-    write(&plain(text.as_ref()))
+    write(&escape_control(text.as_ref()))
 }
 
 /// Writes exactly one line, whatever names or reasons `text` contains.
@@ -54,16 +54,16 @@ pub fn clear_screen() -> Result<(), Failure> {
 
 /// Escapes control characters as `\u001b` and so on, because names, reasons and device output are untrusted. The
 /// escapes are also valid in JSON strings.
-pub fn plain(text: &str) -> String {
-    let mut plain = String::with_capacity(text.len());
+pub fn escape_control(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control() && !matches!(c, '\n' | '\t') {
-            plain.push_str(&format!("\\u{:04x}", u32::from(c)));
+            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
         } else {
-            plain.push(c);
+            escaped.push(c);
         }
     }
-    plain
+    escaped
 }
 
 fn write(text: &str) -> Result<(), Failure> {
@@ -93,11 +93,11 @@ fn not_json(error: serde_json::Error) -> Failure {
 
 /// Prints rows under their headings.
 pub fn table(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Result<(), Failure> {
-    line(in_columns(headings, rows))
+    line(format_table(headings, rows))
 }
 
 /// Formats rows as aligned columns under their headings.
-pub fn in_columns(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+pub fn format_table(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table
         .load_style(presets::NOTHING)
@@ -141,17 +141,17 @@ pub struct Meter {
 }
 
 impl Meter {
-    pub fn of(name: &str) -> Meter {
+    pub fn new(name: &str) -> Meter {
         Meter {
             name: name.to_owned(),
             last: None,
         }
     }
 
-    /// Updates the text. The line is redrawn at most once per `TELL`.
-    pub fn tell(&mut self, text: String) {
+    /// Updates the text. The line is redrawn at most once per `METER_INTERVAL`.
+    pub fn update(&mut self, text: String) {
         let written = match &self.last {
-            Some((_, at)) if at.elapsed() < TELL => *at,
+            Some((_, at)) if at.elapsed() < METER_INTERVAL => *at,
             _ => {
                 self.write(&text);
                 Instant::now()
@@ -162,7 +162,7 @@ impl Meter {
 
     fn write(&self, text: &str) {
         if std::io::stderr().is_terminal() {
-            eprint!("\r\x1b[K{}: {}", plain(&self.name), plain(text));
+            eprint!("\r\x1b[K{}: {}", escape_control(&self.name), escape_control(text));
         }
     }
 }
@@ -213,7 +213,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn bytes_have_the_unit_that_fits() {
+    fn formats_bytes_with_suitable_unit() {
         for (count, text) in [
             (0, "0 B"),
             (1023, "1023 B"),
@@ -228,17 +228,17 @@ mod tests {
 
     #[test]
     fn a_line_break_in_a_cell_adds_no_row() {
-        let table = in_columns(&["TAGS"], [vec!["a\nb".to_owned()]]);
+        let table = format_table(&["TAGS"], [vec!["a\nb".to_owned()]]);
         assert_eq!(table.lines().count(), 2, "{table}");
     }
 
     proptest! {
         #[test]
-        fn nothing_that_is_written_gives_a_terminal_orders(text in mangled::any_text(0..60)) {
-            let shown = plain(&text);
-            prop_assert!(!shown.chars().any(|c| c.is_control() && !matches!(c, '\n' | '\t')));
+        fn output_contains_no_terminal_control_characters(text in mangled::any_text(0..60)) {
+            let escaped = escape_control(&text);
+            prop_assert!(!escaped.chars().any(|c| c.is_control() && !matches!(c, '\n' | '\t')));
             let json = serde_json::to_string(&text).expect("a text");
-            prop_assert_eq!(serde_json::from_str::<String>(&plain(&json)).expect("still JSON"), text);
+            prop_assert_eq!(serde_json::from_str::<String>(&escape_control(&json)).expect("still JSON"), text);
         }
 
         #[test]

@@ -2,8 +2,8 @@
 
 use crate::failure::Failure;
 use crate::local_node::{self, DEFAULT_CONFIG};
-use crate::repositories::{Opened, Which, refused};
-use repository::{Line, Repository, foreign_owner};
+use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
+use repository::{IncarnationKey, Repository, foreign_owner};
 use serde::Deserialize;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// There is a state directory, but it cannot be read.
-    pub fn find(which: &Which) -> Result<Option<LocalCluster>, Failure> {
+    pub fn find(which: &RepositoryArgs) -> Result<Option<LocalCluster>, Failure> {
         let machine = || {
             let path = std::env::var_os("PGCTL_NODE_CONFIG").map(PathBuf::from);
             let paths = path.into_iter().chain([DEFAULT_CONFIG.into()]);
@@ -56,10 +56,10 @@ impl LocalCluster {
     ///
     /// # Errors
     /// The owner cannot be read.
-    pub async fn objection(&self, repository: &Repository, line: &Line) -> Result<Option<Failure>, Failure> {
+    pub async fn objection(&self, repository: &Repository, line: &IncarnationKey) -> Result<Option<Failure>, Failure> {
         let owner = foreign_owner(repository, line, &self.ids)
             .await
-            .map_err(refused)?;
+            .map_err(repository_failure)?;
         Ok(owner.map(|owner| {
             let (name, cluster, incarnation) = (repository.name(), line.cluster(), line.incarnation());
             let (own, remedy) = match self.ids.last() {
@@ -81,7 +81,7 @@ impl LocalCluster {
                     "cannot change incarnation \"{line}\" in repository \"{name}\": its owner is cluster \
                      {owner}, but this node {own}"
                 ),
-                next: format!("Nothing was changed. Run the command on a node of the owner. {remedy}"),
+                hint: format!("Nothing was changed. Run the command on a node of the owner. {remedy}"),
             }
         }))
     }
@@ -91,7 +91,7 @@ impl LocalCluster {
 ///
 /// # Errors
 /// As described, or one of the two clusters cannot be determined.
-pub async fn check_owner(which: &Which, targets: &[(&Repository, &Line)]) -> Result<(), Failure> {
+pub async fn check_owner(which: &RepositoryArgs, targets: &[(&Repository, &IncarnationKey)]) -> Result<(), Failure> {
     let Some(local) = LocalCluster::find(which)? else {
         return Ok(());
     };
@@ -103,14 +103,14 @@ pub async fn check_owner(which: &Which, targets: &[(&Repository, &Line)]) -> Res
     Ok(())
 }
 
-impl Which {
-    /// [`Which::open_each`] for a command that changes the repositories.
+impl RepositoryArgs {
+    /// [`RepositoryArgs::open_each`] for a command that changes the repositories.
     ///
     /// # Errors
-    /// As [`Which::open_each`] and [`check_owner`].
-    pub async fn open_each_to_change(&self) -> Result<Vec<Opened>, Failure> {
+    /// As [`RepositoryArgs::open_each`] and [`check_owner`].
+    pub async fn open_each_to_change(&self) -> Result<Vec<OpenedRepository>, Failure> {
         let opened = self.open_each().await?;
-        let targets: Vec<_> = opened.iter().map(|it| (&it.repository, &it.line)).collect();
+        let targets: Vec<_> = opened.iter().map(|it| (&it.repository, &it.incarnation_key)).collect();
         check_owner(self, &targets).await?;
         Ok(opened)
     }
@@ -128,7 +128,7 @@ fn read_ids(directory: &Path, ids: &mut Vec<String>) -> Result<(), Failure> {
             "could not read this node's cluster ID from \"{}\": {why}",
             path.display()
         ),
-        next: "Run the command with sudo, or on another node of the cluster.".to_owned(),
+        hint: "Run the command with sudo, or on another node of the cluster.".to_owned(),
     };
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

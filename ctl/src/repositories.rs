@@ -2,15 +2,15 @@
 
 use crate::failure::Failure;
 use crate::local_node;
-use crate::output::plain;
+use crate::output::escape_control;
 use crate::pg_tools::PostgresSection;
-use repository::{Catalogue, Line, Repository, RepositoryConfig, readable_backups};
+use repository::{BackupMetadata, IncarnationKey, Repository, RepositoryConfig, readable_backups};
 use serde::Deserialize;
 use std::path::PathBuf;
 
 /// Which repository, and whose backups.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Which {
+pub struct RepositoryArgs {
     /// Node configuration file, or any file with [[archive.repositories]] entries
     #[arg(
         long,
@@ -57,29 +57,29 @@ struct ClusterSection {
 }
 
 /// An open repository and the selected incarnation in it.
-pub struct Opened {
+pub struct OpenedRepository {
     pub repository: Repository,
-    pub line: Line,
+    pub incarnation_key: IncarnationKey,
     pub config: RepositoryConfig,
 }
 
-impl Opened {
+impl OpenedRepository {
     /// Returns the readable backups, oldest first. Backups with damaged metadata are skipped with a warning.
     ///
     /// # Errors
     /// Fails if the store cannot be listed or a key is missing.
-    pub async fn backups(&self) -> Result<Vec<Catalogue>, Failure> {
-        let (found, damaged) = readable_backups(&self.repository, &self.line)
+    pub async fn backups(&self) -> Result<Vec<BackupMetadata>, Failure> {
+        let (found, damaged) = readable_backups(&self.repository, &self.incarnation_key)
             .await
-            .map_err(refused)?;
+            .map_err(repository_failure)?;
         for error in damaged {
-            eprintln!("pgctl: skipping unreadable backup: {}", plain(&error.to_string()));
+            eprintln!("pgctl: skipping unreadable backup: {}", escape_control(&error.to_string()));
         }
         Ok(found)
     }
 }
 
-impl Which {
+impl RepositoryArgs {
     fn parse(&self) -> Result<NodeFile, Failure> {
         let file = local_node::read(&self.config)?;
         file.try_into()
@@ -118,7 +118,7 @@ impl Which {
     /// # Errors
     /// Fails if the file cannot be read or has no repository of that name.
     pub fn read_each(&self) -> Result<(Vec<RepositoryConfig>, Option<String>), Failure> {
-        let shown = self.config.display();
+        let config_path = self.config.display();
         let file = self.parse()?;
         let mut repositories = file
             .archive
@@ -130,7 +130,7 @@ impl Which {
             repositories.retain(|it| it.name == *name);
             if repositories.is_empty() {
                 let message =
-                    format!("repository \"{name}\" is not configured in \"{shown}\"; available: {listed}");
+                    format!("repository \"{name}\" is not configured in \"{config_path}\"; available: {listed}");
                 return Err(Failure::usage(message));
             }
         }
@@ -145,7 +145,7 @@ impl Which {
     ///
     /// # Errors
     /// Fails if it cannot be read, or if the cluster or incarnation is ambiguous.
-    pub async fn open(&self) -> Result<Opened, Failure> {
+    pub async fn open(&self) -> Result<OpenedRepository, Failure> {
         let (config, cluster) = self.read()?;
         self.open_one(config, cluster).await
     }
@@ -153,8 +153,8 @@ impl Which {
     /// Opens all configured repositories, or only the one named by `--repository`.
     ///
     /// # Errors
-    /// Fails like [`Which::open`] for the first repository that cannot be opened.
-    pub async fn open_each(&self) -> Result<Vec<Opened>, Failure> {
+    /// Fails like [`RepositoryArgs::open`] for the first repository that cannot be opened.
+    pub async fn open_each(&self) -> Result<Vec<OpenedRepository>, Failure> {
         let (configs, cluster) = self.read_each()?;
         let mut opened = Vec::new();
         for config in configs {
@@ -170,27 +170,27 @@ impl Which {
         Ok(opened)
     }
 
-    async fn open_one(&self, config: RepositoryConfig, cluster: Option<String>) -> Result<Opened, Failure> {
-        let repository = Repository::open(&config).await.map_err(refused)?;
+    async fn open_one(&self, config: RepositoryConfig, cluster: Option<String>) -> Result<OpenedRepository, Failure> {
+        let repository = Repository::open(&config).await.map_err(repository_failure)?;
         let cluster = cluster.ok_or_else(|| {
             Failure::usage(format!(
                 "file \"{}\" has no cluster name: specify one with --cluster",
                 self.config.display()
             ))
         })?;
-        let lines = repository.lines(&cluster).await.map_err(refused)?;
+        let incarnations = repository.incarnations(&cluster).await.map_err(repository_failure)?;
         // After a major upgrade, the cluster has one incarnation per version. Default to this node's.
-        let own = self.postgres()?.system_id().map(|id| id.to_string());
-        let own = own.filter(|id| lines.iter().any(|line| line.incarnation() == id));
-        if let (None, Some(own)) = (&self.incarnation, &own) {
-            warn_about_newer(own, &lines);
+        let own_id = self.postgres()?.system_id().map(|id| id.to_string());
+        let own_id = own_id.filter(|id| incarnations.iter().any(|incarnation_key| incarnation_key.incarnation() == id));
+        if let (None, Some(own_id)) = (&self.incarnation, &own_id) {
+            warn_about_newer(own_id, &incarnations);
         }
-        let line = match (self.incarnation.as_ref().or(own.as_ref()), lines.as_slice()) {
-            (Some(id), lines) => lines.iter().find(|line| line.incarnation() == id).cloned(),
+        let incarnation_key = match (self.incarnation.as_ref().or(own_id.as_ref()), incarnations.as_slice()) {
+            (Some(id), incarnations) => incarnations.iter().find(|incarnation_key| incarnation_key.incarnation() == id).cloned(),
             (None, [only]) => Some(only.clone()),
             (None, []) => None,
             (None, several) => {
-                let ids: Vec<&str> = several.iter().map(Line::incarnation).collect();
+                let ids: Vec<&str> = several.iter().map(IncarnationKey::incarnation).collect();
                 return Err(Failure::usage(format!(
                     "cluster \"{cluster}\" has several incarnations in this repository; choose one with \
                      --incarnation: {}",
@@ -198,7 +198,7 @@ impl Which {
                 )));
             }
         };
-        let line = line.ok_or_else(|| {
+        let incarnation_key = incarnation_key.ok_or_else(|| {
             Failure::refused(
                 "nothing-archived",
                 format!(
@@ -207,9 +207,9 @@ impl Which {
                 ),
             )
         })?;
-        Ok(Opened {
+        Ok(OpenedRepository {
             repository,
-            line,
+            incarnation_key,
             config,
         })
     }
@@ -217,22 +217,22 @@ impl Which {
 
 /// Warns if a newer incarnation exists. Between the cutover and the finish of an upgrade, the node's data directory is
 /// still the old version's.
-fn warn_about_newer(own: &str, lines: &[Line]) {
+fn warn_about_newer(own_id: &str, incarnations: &[IncarnationKey]) {
     // A system identifier begins with the time of its creation.
-    let age = |id: &str| id.parse::<u64>().ok();
-    for newer in lines
+    let creation_order = |id: &str| id.parse::<u64>().ok();
+    for newer in incarnations
         .iter()
-        .map(Line::incarnation)
-        .filter(|id| age(id) > age(own))
+        .map(IncarnationKey::incarnation)
+        .filter(|id| creation_order(id) > creation_order(own_id))
     {
         eprintln!(
-            "pgctl: using this node's incarnation {own}; after the cutover of a major upgrade, the latest data is in \
+            "pgctl: using this node's incarnation {own_id}; after the cutover of a major upgrade, the latest data is in \
              --incarnation {newer}"
         );
     }
 }
 
 /// Converts a repository error into a command failure.
-pub fn refused(error: repository::Error) -> Failure {
+pub fn repository_failure(error: repository::Error) -> Failure {
     Failure::refused("repository", error.to_string())
 }

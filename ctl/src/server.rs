@@ -7,7 +7,7 @@ use pg_client::{Client, Rows, Target};
 
 /// Resolves `given` in the user's environment, and prints warnings to stderr.
 pub fn target(given: &Options) -> Result<Target, ConninfoError> {
-    let target = Target::resolve(given, &Environment::of_this_process())?;
+    let target = Target::resolve(given, &Environment::current())?;
     for name in target.ineffective_options() {
         eprintln!("pgctl: connection option \"{name}\" has no effect");
     }
@@ -22,9 +22,9 @@ pub struct Server(Target, Option<LocalServer>);
 
 impl Server {
     /// Parses a connection string or a database name, without connecting. For root, the default is this node's server.
-    pub fn of(string: &str) -> Result<Server, Failure> {
+    pub fn parse(string: &str) -> Result<Server, Failure> {
         let resolve = || {
-            let mut given = Options::of_pairs([("dbname", string)])?;
+            let mut given = Options::from_pairs([("dbname", string)])?;
             let is_chosen = ["host", "hostaddr", "port", "user", "service"]
                 .iter()
                 .any(|name| given.get(name).is_some());
@@ -65,7 +65,7 @@ fn no_session(error: impl std::fmt::Display) -> Failure {
     Failure::Refused {
         id: "no-session".to_owned(),
         message: format!("could not connect to the server, no session was established: {error}"),
-        next: "Check the connection string, which has the same format as in psql. On a node, run \"sudo pgctl ...\" to connect to its server as the superuser.".to_owned(),
+        hint: "Check the connection string, which has the same format as in psql. On a node, run \"sudo pgctl ...\" to connect to its server as the superuser.".to_owned(),
     }
 }
 
@@ -94,7 +94,7 @@ pub fn is_true(rows: Rows) -> bool {
 /// Returns the server's error message, or else the underlying I/O error.
 pub fn cause(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
-        Some(said) => said.message().to_owned(),
+        Some(db_error) => db_error.message().to_owned(),
         None => std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string),
     }
 }

@@ -16,15 +16,15 @@ use trust::{Connector, Trust};
 pub type Client = ControlClient<Channel>;
 
 /// Released agents stored text of any size, which must remain readable.
-const RESPONSE_BYTES: usize = 256 << 20;
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
-const CONNECT: Duration = Duration::from_millis(1_500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How long to wait for an agent before printing a notice on standard error.
-const PATIENCE: Duration = Duration::from_secs(2);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// How long to keep reconnecting after the progress stream of a switchover or failover breaks.
-const REJOIN: Duration = Duration::from_secs(60);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// For requests whose duration grows with the database. The agent reports a stall, and keepalives detect a lost agent.
 pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
@@ -58,12 +58,12 @@ impl Session {
     }
 
     /// Returns a session with the same credentials that contacts only `endpoint`.
-    pub fn only_with(&self, endpoint: String, timeout: Duration) -> Session {
+    pub fn for_endpoint(&self, endpoint: String, timeout: Duration) -> Session {
         Session::new(vec![endpoint], timeout, self.trust.clone())
     }
 
     /// Raises the response timeout to at least `timeout`.
-    pub fn at_least(mut self, timeout: Duration) -> Session {
+    pub fn with_min_timeout(mut self, timeout: Duration) -> Session {
         self.timeout = self.timeout.max(timeout);
         self
     }
@@ -99,59 +99,59 @@ impl Session {
     pub async fn call<T>(
         &self,
         intent: Intent,
-        ask: impl AsyncFn(Client) -> Result<Response<T>, Status>,
+        rpc: impl AsyncFn(Client) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        self.call_over(intent, async |channel| {
-            ask(Client::new(channel).max_decoding_message_size(RESPONSE_BYTES)).await
+        self.call_with_channel(intent, async |channel| {
+            rpc(Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)).await
         })
         .await
     }
 
     /// Like `call`, but passes the raw channel, for other gRPC services.
-    pub async fn call_over<T>(
+    pub async fn call_with_channel<T>(
         &self,
         intent: Intent,
-        ask: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
+        rpc: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        let mut tried = Tried::default();
+        let mut tried = Attempts::default();
         for endpoint in &self.endpoints {
-            let answer = noticed(endpoint, async {
-                let channel = self.connect(endpoint).await.map_err(Missed::NotSent)?;
-                let answer = tokio::time::timeout(self.timeout, ask(channel)).await;
+            let answer = with_wait_notice(endpoint, async {
+                let channel = self.connect(endpoint).await.map_err(AttemptError::NotSent)?;
+                let answer = tokio::time::timeout(self.timeout, rpc(channel)).await;
                 answer
                     .map_err(|_| {
-                        Missed::Lost(format!("no response within {} s", self.timeout.as_secs_f32()))
+                        AttemptError::Lost(format!("no response within {} s", self.timeout.as_secs_f32()))
                     })?
-                    .map_err(Missed::of)
+                    .map_err(AttemptError::from_status)
             });
             match answer.await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(missed) => tried.note(endpoint, missed)?,
+                Err(error) => tried.record(endpoint, error)?,
             }
         }
         Err(tried.failure(intent))
     }
 
-    /// Opens a progress stream and follows it to its outcome, switching to another agent if the stream breaks. `tell`
+    /// Opens a progress stream and follows it to its outcome, switching to another agent if the stream breaks. `on_progress`
     /// receives each message.
     pub async fn follow(
         &self,
         open: impl AsyncFn(Client) -> Result<Response<Streaming<Progress>>, Status>,
-        mut tell: impl FnMut(&Progress) -> Result<(), Failure>,
+        mut on_progress: impl FnMut(&Progress) -> Result<(), Failure>,
     ) -> Result<Progress, Failure> {
         let began = Instant::now();
         let mut opened = false;
         loop {
-            let mut tried = Tried::default();
+            let mut tried = Attempts::default();
             for endpoint in &self.endpoints {
-                let missed = match self.follow_one(endpoint, &open, &mut tell, &mut opened).await? {
+                let error = match self.follow_one(endpoint, &open, &mut on_progress, &mut opened).await? {
                     Ok(end) => return Ok(end),
-                    Err(missed) => missed,
+                    Err(error) => error,
                 };
-                tried.note(endpoint, missed)?;
+                tried.record(endpoint, error)?;
             }
             // If the request never reached an agent, there is no outcome to wait for.
-            if (!opened && !tried.sent) || began.elapsed() > REJOIN {
+            if (!opened && !tried.sent) || began.elapsed() > RECONNECT_TIMEOUT {
                 return Err(tried.failure(Intent::Write));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -162,34 +162,34 @@ impl Session {
         &self,
         endpoint: &str,
         open: &impl AsyncFn(Client) -> Result<Response<Streaming<Progress>>, Status>,
-        tell: &mut impl FnMut(&Progress) -> Result<(), Failure>,
+        on_progress: &mut impl FnMut(&Progress) -> Result<(), Failure>,
         opened: &mut bool,
-    ) -> Result<Result<Progress, Missed>, Failure> {
+    ) -> Result<Result<Progress, AttemptError>, Failure> {
         let client = match self.connect(endpoint).await {
-            Ok(channel) => Client::new(channel).max_decoding_message_size(RESPONSE_BYTES),
-            Err(text) => return Ok(Err(Missed::NotSent(text))),
+            Ok(channel) => Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES),
+            Err(text) => return Ok(Err(AttemptError::NotSent(text))),
         };
         let stream = match tokio::time::timeout(self.timeout, open(client)).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Ok(Err(Missed::of(status))),
-            Err(_) => return Ok(Err(Missed::Lost("no response".to_owned()))),
+            Ok(Err(status)) => return Ok(Err(AttemptError::from_status(status))),
+            Err(_) => return Ok(Err(AttemptError::Lost("no response".to_owned()))),
         };
         *opened = true;
         let mut stream = stream;
         loop {
             match stream.message().await {
                 Ok(Some(progress)) => {
-                    tell(&progress)?;
+                    on_progress(&progress)?;
                     if progress.outcome.is_some() {
                         return Ok(Ok(progress));
                     }
                 }
                 Ok(None) => {
-                    return Ok(Err(Missed::Lost(
+                    return Ok(Err(AttemptError::Lost(
                         "agent closed the stream without a result".to_owned(),
                     )));
                 }
-                Err(status) => return Ok(Err(Missed::of(status))),
+                Err(status) => return Ok(Err(AttemptError::from_status(status))),
             }
         }
     }
@@ -199,11 +199,11 @@ impl Session {
         let target =
             Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| error.to_string())?;
         let target = target
-            .connect_timeout(CONNECT)
+            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE);
         let connector = Connector::new(self.trust.clone());
-        match tokio::time::timeout(CONNECT, connector.connect(&target)).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(&target)).await {
             Ok(Ok(channel)) => Ok(channel),
             Ok(Err(error)) => Err(cause(&error)),
             Err(_) => Err("connection timed out".to_owned()),
@@ -212,9 +212,9 @@ impl Session {
 }
 
 /// Awaits `work`, and prints a notice on standard error if the agent is slow.
-async fn noticed<T>(endpoint: &str, work: impl Future<Output = T>) -> T {
+async fn with_wait_notice<T>(endpoint: &str, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
-    match tokio::time::timeout(PATIENCE, &mut work).await {
+    match tokio::time::timeout(WAIT_NOTICE_DELAY, &mut work).await {
         Ok(done) => done,
         Err(_) => {
             eprintln!("waiting for {endpoint} ...");
@@ -224,24 +224,24 @@ async fn noticed<T>(endpoint: &str, work: impl Future<Output = T>) -> T {
 }
 
 /// The reason why an attempt with one agent failed.
-enum Missed {
+enum AttemptError {
     /// The request never reached the agent.
     NotSent(String),
     /// The agent may have received the request.
     Lost(String),
     /// The agent responded with an error.
-    Told(Failure, tonic::Code),
+    Rejected(Failure, tonic::Code),
 }
 
-impl Missed {
-    fn of(status: Status) -> Missed {
+impl AttemptError {
+    fn from_status(status: Status) -> AttemptError {
         // A client that fails authentication has not submitted its request.
-        if let Some(why) = trust::refused(&status) {
-            return Missed::NotSent(why.to_owned());
+        if let Some(reason) = trust::authentication_error(&status) {
+            return AttemptError::NotSent(reason.to_owned());
         }
-        match Failure::of_agent(&status) {
-            Some(failure) => Missed::Told(failure, status.code()),
-            None if status.code() == tonic::Code::Unimplemented => Missed::NotSent(
+        match Failure::from_agent_status(&status) {
+            Some(failure) => AttemptError::Rejected(failure, status.code()),
+            None if status.code() == tonic::Code::Unimplemented => AttemptError::NotSent(
                 "request is not supported: the endpoint is not a pgctl-agent, or runs a different version"
                     .to_owned(),
             ),
@@ -249,34 +249,34 @@ impl Missed {
             None if std::error::Error::source(&status).is_none()
                 && status.code() == tonic::Code::Unavailable =>
             {
-                Missed::Told(Failure::refused("unavailable", status.message()), status.code())
+                AttemptError::Rejected(Failure::refused("unavailable", status.message()), status.code())
             }
-            None if status.message().is_empty() => Missed::Lost(status.code().description().to_owned()),
-            None => Missed::Lost(status.message().to_owned()),
+            None if status.message().is_empty() => AttemptError::Lost(status.code().description().to_owned()),
+            None => AttemptError::Lost(status.message().to_owned()),
         }
     }
 }
 
 /// The failed attempts of one request.
 #[derive(Default)]
-struct Tried {
+struct Attempts {
     lines: Vec<String>,
     sent: bool,
-    told: Option<Failure>,
+    rejection: Option<Failure>,
 }
 
-impl Tried {
+impl Attempts {
     /// Records a failed attempt. Returns an error if the agent's rejection is final.
-    fn note(&mut self, endpoint: &str, missed: Missed) -> Result<(), Failure> {
-        match missed {
-            Missed::NotSent(text) => self.lines.push(format!("{endpoint}: {text}")),
-            Missed::Lost(text) => {
+    fn record(&mut self, endpoint: &str, error: AttemptError) -> Result<(), Failure> {
+        match error {
+            AttemptError::NotSent(text) => self.lines.push(format!("{endpoint}: {text}")),
+            AttemptError::Lost(text) => {
                 self.sent = true;
                 self.lines.push(format!("{endpoint}: {text}"));
             }
             // Another agent may succeed, if it can reach the Raft leader or belongs to the majority.
-            Missed::Told(failure, tonic::Code::Unavailable) => self.told = Some(failure),
-            Missed::Told(failure, _) => return Err(failure),
+            AttemptError::Rejected(failure, tonic::Code::Unavailable) => self.rejection = Some(failure),
+            AttemptError::Rejected(failure, _) => return Err(failure),
         }
         Ok(())
     }
@@ -285,17 +285,17 @@ impl Tried {
         if self.sent && intent == Intent::Write {
             return Failure::Unknown {
                 message: self.lines.join("; "),
-                next: "Check \"pgctl status\" and \"pgctl events\" before taking further action.".to_owned(),
+                hint: "Check \"pgctl status\" and \"pgctl events\" before taking further action.".to_owned(),
             };
         }
-        self.told.unwrap_or(Failure::Unreachable { tried: self.lines })
+        self.rejection.unwrap_or(Failure::Unreachable { tried: self.lines })
     }
 }
 
 /// Returns the innermost cause of an error, which is the most actionable one.
 fn cause(error: &(dyn std::error::Error + 'static)) -> String {
-    if let Some(why) = trust::refused(error) {
-        return why.to_owned();
+    if let Some(reason) = trust::authentication_error(error) {
+        return reason.to_owned();
     }
     let mut innermost = error;
     while let Some(source) = innermost.source() {

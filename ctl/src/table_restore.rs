@@ -39,7 +39,7 @@ pub struct RowCount {
 
 impl Report {
     pub fn warn(&mut self, missing: String) {
-        eprintln!("warning: {}", output::plain(&missing));
+        eprintln!("warning: {}", output::escape_control(&missing));
         self.missing.push(missing);
     }
 

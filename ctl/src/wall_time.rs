@@ -1,7 +1,7 @@
 //! Parses time options, and formats wall-clock times such as `2026-11-20 18:04:05 UTC`.
 
 use crate::failure::Failure;
-use agent_core::units::{self, Span, Unit};
+use agent_core::units::{self, HumanDuration, Unit};
 use std::time::Duration;
 
 /// Returns the wall-clock time in milliseconds since the Unix epoch, for names and display.
@@ -12,7 +12,7 @@ pub fn now_ms() -> i64 {
 }
 
 /// Parses an option that must be a future time, into milliseconds since the Unix epoch.
-pub fn to_come(option: &str, text: Option<&str>) -> Result<Option<i64>, Failure> {
+pub fn parse_future_time(option: &str, text: Option<&str>) -> Result<Option<i64>, Failure> {
     let Some(text) = text else { return Ok(None) };
     let at = repository::parse_time(text).ok_or_else(|| {
         Failure::usage(format!(
@@ -29,7 +29,7 @@ pub fn to_come(option: &str, text: Option<&str>) -> Result<Option<i64>, Failure>
 }
 
 /// Parses a duration option that has no default unit.
-pub fn lasting(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let seconds = Unit::Seconds
         .parse_with_unit(text)
         .map_err(|error| error.to_string())?;
@@ -41,23 +41,23 @@ pub fn lasting(text: &str) -> Result<Duration, String> {
 
 /// When something ends by itself.
 #[derive(Debug, clap::Args)]
-pub struct Ends {
+pub struct ExpiryArgs {
     /// End automatically after this duration, such as 30min, 2h or 1d
-    #[arg(long = "for", value_name = "TIME", value_parser = lasting, conflicts_with = "until")]
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration, conflicts_with = "until")]
     lasts: Option<Duration>,
     /// End automatically at this time, such as '2027-01-01 00:00+00'
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
 }
 
-impl Ends {
+impl ExpiryArgs {
     /// Returns the end time in milliseconds since the Unix epoch, or 0 if there is none.
     pub fn unix_ms(&self) -> Result<u64, Failure> {
         let after = self
             .lasts
             .map(|lasts| now_ms().unsigned_abs().saturating_add(lasts.as_millis() as u64));
-        let then = to_come("--until", self.until.as_deref())?.map(i64::unsigned_abs);
-        Ok(after.or(then).unwrap_or(0))
+        let at_time = parse_future_time("--until", self.until.as_deref())?.map(i64::unsigned_abs);
+        Ok(after.or(at_time).unwrap_or(0))
     }
 }
 
@@ -69,8 +69,8 @@ pub fn utc(unix_ms: u64) -> String {
 }
 
 /// Formats a duration in a suitable unit: `35 ms`, `2.1 s`, `7 min`, `3 h`, `12 d`.
-pub fn span(ms: u64) -> String {
-    Span(Duration::from_millis(ms)).to_string()
+pub fn format_duration(ms: u64) -> String {
+    HumanDuration(Duration::from_millis(ms)).to_string()
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn known_instants() {
+    fn formats_known_instants() {
         for (ms, text) in [
             (0, "1970-01-01 00:00:00 UTC"),
             (951_782_400_000, "2000-02-29 00:00:00 UTC"),
@@ -92,11 +92,11 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_read_with_their_unit_alone() {
-        assert_eq!(lasting("90d"), Ok(Duration::from_secs(90 * 86_400)));
-        assert_eq!(lasting("30min"), Ok(Duration::from_secs(1_800)));
-        assert_eq!(lasting("30m"), lasting("30min"));
-        for wrong in [
+    fn durations_require_a_valid_unit() {
+        assert_eq!(parse_duration("90d"), Ok(Duration::from_secs(90 * 86_400)));
+        assert_eq!(parse_duration("30min"), Ok(Duration::from_secs(1_800)));
+        assert_eq!(parse_duration("30m"), parse_duration("30min"));
+        for invalid in [
             "",
             "d",
             "90",
@@ -108,27 +108,27 @@ mod tests {
             "é",
             "5M",
         ] {
-            assert!(lasting(wrong).is_err(), "{wrong}");
+            assert!(parse_duration(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn spans_have_the_unit_that_fits() {
+    fn formats_durations_with_suitable_unit() {
         for (ms, text) in [
             (35, "35 ms"),
             (2_150, "2.1 s"),
             (420_000, "7 min"),
             (u64::MAX, "213503982334 d"),
         ] {
-            assert_eq!(span(ms), text);
+            assert_eq!(format_duration(ms), text);
         }
     }
 
     proptest! {
         #[test]
-        fn any_instant_and_any_span_can_be_told(ms in any::<u64>()) {
+        fn any_instant_and_duration_can_be_formatted(ms in any::<u64>()) {
             prop_assert!(utc(ms).ends_with(" UTC"));
-            prop_assert!(span(ms).contains(' '));
+            prop_assert!(format_duration(ms).contains(' '));
         }
     }
 }

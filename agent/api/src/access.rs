@@ -1,28 +1,28 @@
 //! Handlers for credentials, joining nodes and the audit log.
 
-use super::refusal::refuse;
-use super::visits::Visits;
-use agent_core::cluster::{AccessChange, ClusterState};
+use super::errors::refuse;
+use super::request_state::RequestState;
+use agent_core::cluster::{CredentialChange, ClusterState};
 use agent_core::time::WallTime;
-use agent_ports::links::Visitor;
+use agent_ports::connections::ClientIdentity;
 use proto::control as wire;
 use std::sync::Arc;
 use tonic::{Code, Status};
 use trust::Role;
 
 /// The number of audit records returned if the request sets no limit.
-const SHOWN: usize = 100;
-const MOST: usize = 10_000;
+const DEFAULT_AUDIT_LIMIT: usize = 100;
+const MAX_AUDIT_LIMIT: usize = 10_000;
 
 pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
     let granted = state.accesses.granted.iter();
     let granted = granted
-        .filter(|(_, one)| one.until > now)
-        .map(|(name, one)| wire::Access {
+        .filter(|(_, grant)| grant.until > now)
+        .map(|(name, grant)| wire::Access {
             name: name.clone(),
-            role: one.role.clone(),
-            granted_unix_ms: one.at.0,
-            until_unix_ms: one.until.0,
+            role: grant.role.clone(),
+            granted_unix_ms: grant.at.0,
+            until_unix_ms: grant.until.0,
             ..wire::Access::default()
         });
     let revoked = state.accesses.revoked.iter();
@@ -37,36 +37,36 @@ pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
 }
 
 /// Validates a request. Without a cluster secret, an external CA issues the certificates, for any DNS name.
-pub fn change(asked: &wire::ChangeAccessRequest, has_secret: bool) -> Result<AccessChange, Status> {
-    let wrong = |found: String, next: &str| Err(refuse(Code::InvalidArgument, "no-such-access", found, next));
+pub fn change(request: &wire::ChangeAccessRequest, has_secret: bool) -> Result<CredentialChange, Status> {
+    let invalid = |found: String, next: &str| Err(refuse(Code::InvalidArgument, "no-such-access", found, next));
     let in_dns_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
-    let possible = match has_secret {
-        true => trust::is_credential_name(&asked.name),
-        false => (1..=253).contains(&asked.name.len()) && asked.name.chars().all(in_dns_name),
+    let is_valid_name = match has_secret {
+        true => trust::is_credential_name(&request.name),
+        false => (1..=253).contains(&request.name.len()) && request.name.chars().all(in_dns_name),
     };
-    if !possible {
-        return wrong(
-            format!("invalid credential name {:?}", asked.name),
+    if !is_valid_name {
+        return invalid(
+            format!("invalid credential name {:?}", request.name),
             "List the credentials with \"pgctl access list\".",
         );
     }
-    if asked.role.is_empty() {
-        return Ok(AccessChange::Revoked);
+    if request.role.is_empty() {
+        return Ok(CredentialChange::Revoked);
     }
-    match Role::granted(&asked.role) {
-        Some(role) => Ok(AccessChange::Granted {
+    match Role::parse_grantable(&request.role) {
+        Some(role) => Ok(CredentialChange::Granted {
             role: role.to_string(),
-            until: WallTime(asked.until_unix_ms),
+            until: WallTime(request.until_unix_ms),
         }),
-        None => wrong(
-            format!("invalid role \"{}\"", asked.role),
+        None => invalid(
+            format!("invalid role \"{}\"", request.role),
             "Valid roles are \"viewer\", \"operator\", and \"admin\".",
         ),
     }
 }
 
 /// Returns the CA certificates that issue the certificates of the cluster's servers.
-pub fn authorities(visits: &Visits) -> Result<wire::ServerAuthorities, Status> {
+pub fn server_cas(request_state: &RequestState) -> Result<wire::ServerAuthorities, Status> {
     let no_secret = |found: String| {
         refuse(
             Code::FailedPrecondition,
@@ -76,20 +76,20 @@ pub fn authorities(visits: &Visits) -> Result<wire::ServerAuthorities, Status> {
              certificate.",
         )
     };
-    let file = visits.secret_file();
+    let file = request_state.secret_file();
     let file = file
         .ok_or_else(|| no_secret("cannot issue server certificates without a cluster secret".to_owned()))?;
-    let certificates = trust::authorities_of_servers(file).map_err(|error| no_secret(error.to_string()))?;
+    let certificates = trust::server_ca_pem(file).map_err(|error| no_secret(error.to_string()))?;
     Ok(wire::ServerAuthorities { certificates })
 }
 
-/// Returns the cluster secret to an invited node. An invitation for a named node is single-use, which `first` enforces.
+/// Returns the cluster secret to an invited node. An invitation for a named node is single-use, which `redeem_invitation` enforces.
 pub async fn join<F: Future<Output = Result<(), Status>>>(
-    visits: &Visits,
-    visitor: Option<&Visitor>,
-    first: impl FnOnce(String, WallTime) -> F,
+    request_state: &RequestState,
+    visitor: Option<&ClientIdentity>,
+    redeem_invitation: impl FnOnce(String, WallTime) -> F,
 ) -> Result<wire::Secret, Status> {
-    let nobody = || {
+    let missing_secret = || {
         refuse(
             Code::FailedPrecondition,
             "no-secret",
@@ -97,11 +97,11 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
             "Set \"security.secret_file\" first (docs/security.md).",
         )
     };
-    let caller = visitor.map(|visitor| visitor.caller.clone()).ok_or_else(nobody)?;
-    let file = visits.secret_file().ok_or_else(nobody)?;
-    let name = caller.name.ok_or_else(nobody)?;
+    let caller = visitor.map(|visitor| visitor.caller.clone()).ok_or_else(missing_secret)?;
+    let file = request_state.secret_file().ok_or_else(missing_secret)?;
+    let name = caller.name.ok_or_else(missing_secret)?;
     if name != trust::ANY_NODE {
-        first(name, WallTime(caller.granted_ms)).await?;
+        redeem_invitation(name, WallTime(caller.granted_ms)).await?;
     }
     let secret = trust::first_secret(file).map_err(|error| {
         refuse(
@@ -115,8 +115,8 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
 }
 
 /// Checks whether this agent can reach a node that is about to join.
-pub async fn reachability(asked: wire::CheckReachabilityRequest) -> Result<wire::Reachability, Status> {
-    if asked.tcp.len() > 4 {
+pub async fn reachability(request: wire::CheckReachabilityRequest) -> Result<wire::Reachability, Status> {
+    if request.tcp.len() > 4 {
         return Err(refuse(
             Code::InvalidArgument,
             "bad-peer",
@@ -124,7 +124,7 @@ pub async fn reachability(asked: wire::CheckReachabilityRequest) -> Result<wire:
             "Specify at most 4.",
         ));
     }
-    let checked = tokio::task::spawn_blocking(move || proto::reachability::check(&asked.tcp, &asked.udp));
+    let checked = tokio::task::spawn_blocking(move || proto::reachability::check(&request.tcp, &request.udp));
     let failures = checked
         .await
         .map_err(|error| Status::internal(error.to_string()))?;
@@ -132,17 +132,17 @@ pub async fn reachability(asked: wire::CheckReachabilityRequest) -> Result<wire:
 }
 
 /// Returns the records of this agent's audit log.
-pub async fn audit(visits: &Arc<Visits>, asked: wire::GetAuditRequest) -> Result<wire::Audit, Status> {
-    let most = match usize::try_from(asked.most).unwrap_or(MOST) {
-        0 => SHOWN,
-        most => most.min(MOST),
+pub async fn audit(records: &Arc<RequestState>, request: wire::GetAuditRequest) -> Result<wire::Audit, Status> {
+    let limit = match usize::try_from(request.most).unwrap_or(MAX_AUDIT_LIMIT) {
+        0 => DEFAULT_AUDIT_LIMIT,
+        limit => limit.min(MAX_AUDIT_LIMIT),
     };
-    let visits = visits.clone();
-    let reading = tokio::task::spawn_blocking(move || visits.log.since(asked.since_unix_ms, most));
+    let records = records.clone();
+    let reading = tokio::task::spawn_blocking(move || records.log.since(request.since_unix_ms, limit));
     let read = reading
         .await
         .unwrap_or_else(|error| Err(std::io::Error::other(error)));
-    let visits = read.map_err(|error| {
+    let records = read.map_err(|error| {
         refuse(
             Code::Internal,
             "audit-unreadable",
@@ -150,7 +150,7 @@ pub async fn audit(visits: &Arc<Visits>, asked: wire::GetAuditRequest) -> Result
             "Check the file's owner and its disk.",
         )
     })?;
-    let visits = visits.into_iter().map(|visit| wire::Visit {
+    let records = records.into_iter().map(|visit| wire::Visit {
         at_unix_ms: visit.at_unix_ms,
         by: visit.by,
         from: visit.from,
@@ -160,6 +160,6 @@ pub async fn audit(visits: &Arc<Visits>, asked: wire::GetAuditRequest) -> Result
         outcome: agent_core::redact::text(&visit.outcome),
     });
     Ok(wire::Audit {
-        visits: visits.collect(),
+        visits: records.collect(),
     })
 }

@@ -1,6 +1,6 @@
 //! The fields of any user request: their size limits, and their form in the audit log.
 
-use super::refusal::invalid;
+use super::errors::invalid;
 use agent_core::redact;
 use agent_core::units::Size;
 use bytes::Bytes;

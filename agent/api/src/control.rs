@@ -6,21 +6,21 @@
 
 pub use super::control_service::ControlService;
 
-use super::admit::{
-    allow_failover, cancels_preparation, earlier, leaving_member, member, new_member, switchover_target,
+use super::validate_request::{
+    check_failover_allowed, cancels_preparation, previous_result, check_removable, member, validate_new_member, switchover_target,
 };
-use super::control_service::understood;
+use super::control_service::require_upgrade_level;
 use super::explain::{self, EventStream};
-use super::progress::{Kind, ProgressStream, Watched, follow};
-use super::visits::Told;
-use super::{access, describe, fence, own_server, refusal, restarts, settings, site};
+use super::switchover_progress::{Kind, ProgressStream, WatchedRequest, stream_progress};
+use super::request_state::AuditDetail;
+use super::{access, cluster_status, fence, local_server, errors, restarts, settings, site};
 use agent_core::cluster::{
-    AccessChange, Command, Member, MemberKind, PlannedSwitchover, UPGRADE_LEVEL, normalize_tag,
+    CredentialChange, Command, Member, MemberKind, PlannedSwitchover, UPGRADE_LEVEL, normalize_tag,
 };
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
-use agent_ports::links::Visitor;
-use agent_ports::refusal::request_id;
+use agent_ports::connections::ClientIdentity;
+use agent_ports::grpc_error::request_id;
 use agent_ports::secrets::new_secrets;
 use agent_ports::wall_time::stamp as now;
 use proto::control as wire;
@@ -37,15 +37,15 @@ impl Control for ControlService {
         &self,
         _: Request<wire::GetClusterRequest>,
     ) -> Result<Response<wire::Cluster>, Status> {
-        Ok(Response::new(describe::cluster(
+        Ok(Response::new(cluster_status::cluster(
             self.consensus.as_ref(),
             self.overview.as_ref(),
         )))
     }
 
     async fn explain(&self, _: Request<wire::ExplainRequest>) -> Result<Response<wire::Explanation>, Status> {
-        let told = explain::explanation(self.consensus.as_ref(), self.overview.as_ref());
-        Ok(Response::new(told.await))
+        let explanation = explain::explanation(self.consensus.as_ref(), self.overview.as_ref());
+        Ok(Response::new(explanation.await))
     }
 
     async fn events(
@@ -72,13 +72,13 @@ impl Control for ControlService {
             .switchover
             .as_ref()
             .filter(|running| running.request == request);
-        let ended = state
+        let finished = state
             .last_switchover
             .as_ref()
             .filter(|last| last.request == request);
         let joined = running
             .map(|it| (it.from, it.to))
-            .or(ended.map(|it| (it.from, it.to)));
+            .or(finished.map(|it| (it.from, it.to)));
         let (from, to) = match joined {
             Some((from, to)) => (Some(from), to),
             None => {
@@ -93,14 +93,14 @@ impl Control for ControlService {
                 (state.holder, to)
             }
         };
-        let watched = Watched {
+        let watched = WatchedRequest {
             request,
             kind: Kind::Switchover,
             from,
             to,
             epoch: state.epoch,
         };
-        Ok(Response::new(follow(self, watched)))
+        Ok(Response::new(stream_progress(self, watched)))
     }
 
     async fn plan_switchover(
@@ -119,7 +119,7 @@ impl Control for ControlService {
                 .change(Command::CancelSwitchover { request, at: now() })
                 .await;
         }
-        understood(&state, "scheduled switchovers")?;
+        require_upgrade_level(&state, "scheduled switchovers")?;
         let to = Some(to).filter(|to| !to.is_empty());
         let planned = PlannedSwitchover {
             request: request.clone(),
@@ -141,7 +141,7 @@ impl Control for ControlService {
     ) -> Result<Response<wire::FailoverRisk>, Status> {
         let state = self.consensus.state();
         let to = member(&state, &request.into_inner().to)?;
-        Ok(Response::new(describe::risk(&state, &self.risk_of(&state, to))))
+        Ok(Response::new(cluster_status::risk(&state, &self.assess_failover(&state, to))))
     }
 
     async fn failover(
@@ -156,9 +156,9 @@ impl Control for ControlService {
         let request = request_id(request)?;
         let state = self.consensus.state();
         let to = member(&state, &to)?;
-        if earlier(&state, &request)?.is_none() {
-            let risk = self.risk_of(&state, to);
-            allow_failover(&state, &risk, accept_data_loss)?;
+        if previous_result(&state, &request)?.is_none() {
+            let risk = self.assess_failover(&state, to);
+            check_failover_allowed(&state, &risk, accept_data_loss)?;
             self.propose(Command::OrderFailover {
                 request: request.clone(),
                 to,
@@ -167,14 +167,14 @@ impl Control for ControlService {
             })
             .await?;
         }
-        let watched = Watched {
+        let watched = WatchedRequest {
             request,
             kind: Kind::Failover,
             from: state.holder,
             to,
             epoch: state.epoch,
         };
-        Ok(Response::new(follow(self, watched)))
+        Ok(Response::new(stream_progress(self, watched)))
     }
 
     async fn pause(&self, request: Request<wire::PauseRequest>) -> Result<Response<wire::Change>, Status> {
@@ -192,7 +192,7 @@ impl Control for ControlService {
             request: request_id(request)?,
             reason,
             at: now(),
-            until: self.ends_at(until_unix_ms)?,
+            until: self.parse_end_time(until_unix_ms)?,
         })
         .await
     }
@@ -207,21 +207,21 @@ impl Control for ControlService {
         _: Request<wire::GetSettingsRequest>,
     ) -> Result<Response<wire::Settings>, Status> {
         let state = self.consensus.state();
-        Ok(Response::new(settings::shown(&state, &state.settings)))
+        Ok(Response::new(settings::to_proto(&state, &state.settings)))
     }
 
     async fn get_past_settings(
         &self,
         _: Request<wire::GetPastSettingsRequest>,
     ) -> Result<Response<wire::PastSettings>, Status> {
-        Ok(Response::new(settings::past(&self.consensus.state())))
+        Ok(Response::new(settings::entry(&self.consensus.state())))
     }
 
     async fn change_settings(
         &self,
         request: Request<wire::ChangeSettingsRequest>,
     ) -> Result<Response<wire::Settings>, Status> {
-        let by = request.extensions().get::<Visitor>().map(ToString::to_string);
+        let by = request.extensions().get::<ClientIdentity>().map(ToString::to_string);
         let wire::ChangeSettingsRequest {
             request,
             version,
@@ -229,11 +229,11 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
-        if earlier(&state, &request)?.is_some() {
-            return Ok(Response::new(settings::shown(&state, &state.settings)));
+        if previous_result(&state, &request)?.is_some() {
+            return Ok(Response::new(settings::to_proto(&state, &state.settings)));
         }
         if version != state.settings.version {
-            return Err(refusal::refuse(
+            return Err(errors::refuse(
                 tonic::Code::Aborted,
                 "settings-changed",
                 format!(
@@ -244,9 +244,9 @@ impl Control for ControlService {
                 "Review the current settings, then retry the change.",
             ));
         }
-        let watchdogs = settings::Watchdogs::of(&state, &self.overview.view());
-        let mut changed = settings::accepted(&state, &assignments, &watchdogs)?;
-        settings::try_on_a_server(self.server.as_ref(), &state.settings, &changed).await?;
+        let watchdogs = settings::Watchdogs::from_reports(&state, &self.overview.view());
+        let mut changed = settings::validated_settings(&state, &assignments, &watchdogs)?;
+        settings::validate_on_server(self.server.as_ref(), &state.settings, &changed).await?;
         self.propose(Command::ChangeSettings {
             request,
             settings: Box::new(changed.clone()),
@@ -258,10 +258,10 @@ impl Control for ControlService {
         self.wait_until_visible().await;
         // This node may not have applied the change yet.
         changed.version += 1;
-        let shown = settings::shown(&state, &changed);
-        let told = Told::settings(&settings::shown(&state, &state.settings), &shown);
-        let mut response = Response::new(shown);
-        response.extensions_mut().insert(told);
+        let reply = settings::to_proto(&state, &changed);
+        let audit_detail = AuditDetail::settings(&settings::to_proto(&state, &state.settings), &reply);
+        let mut response = Response::new(reply);
+        response.extensions_mut().insert(audit_detail);
         Ok(response)
     }
 
@@ -269,15 +269,15 @@ impl Control for ControlService {
         &self,
         request: Request<wire::CheckSettingsRequest>,
     ) -> Result<Response<wire::SettingsCheck>, Status> {
-        let is_admin = agent_ports::links::Visitor::is_admin(&request);
+        let is_admin = agent_ports::connections::ClientIdentity::is_admin(&request);
         let assignments = request.into_inner().assignments;
         let state = self.consensus.state();
-        let watchdogs = settings::Watchdogs::of(&state, &self.overview.view());
-        let mut check = settings::checked(&state, &assignments, &watchdogs);
-        let (wanted, _) = settings::assigned(&state, &assignments);
+        let watchdogs = settings::Watchdogs::from_reports(&state, &self.overview.view());
+        let mut check = settings::check_report(&state, &assignments, &watchdogs);
+        let (proposed, _) = settings::apply_assignments(&state, &assignments);
         if check.problems.is_empty() {
             let problem =
-                super::settings_check::problem(self.server.as_ref(), &state.settings, &wanted, is_admin);
+                super::settings_check::problem(self.server.as_ref(), &state.settings, &proposed, is_admin);
             check.problems.extend(problem.await?);
         }
         Ok(Response::new(check))
@@ -296,7 +296,7 @@ impl Control for ControlService {
             tags,
         } = request.into_inner();
         let request = request_id(request)?;
-        let peer = new_member(&self.consensus.state(), &name, &peer)?;
+        let peer = validate_new_member(&self.consensus.state(), &name, &peer)?;
         let kind = if witness {
             MemberKind::Witness
         } else {
@@ -315,7 +315,7 @@ impl Control for ControlService {
             .consensus
             .add_member(request, member)
             .await
-            .map_err(refusal::of_propose)?;
+            .map_err(errors::from_propose_error)?;
         self.wait_until_visible().await;
         Ok(Response::new(wire::MemberAdded { id: node.0 }))
     }
@@ -327,14 +327,14 @@ impl Control for ControlService {
         let wire::RemoveMemberRequest { request, name } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
-        if earlier(&state, &request)?.is_some() {
+        if previous_result(&state, &request)?.is_some() {
             return Ok(Response::new(wire::Change { changed: true }));
         }
-        let node = leaving_member(&state, &name, self.overview.as_ref())?;
+        let node = check_removable(&state, &name, self.overview.as_ref())?;
         self.consensus
             .remove_member(request, node)
             .await
-            .map_err(refusal::of_propose)?;
+            .map_err(errors::from_propose_error)?;
         super::visibility::wait_until_settled(self.consensus.as_ref(), self.overview.as_ref()).await;
         self.wait_until_visible().await;
         Ok(Response::new(wire::Change { changed: true }))
@@ -357,7 +357,7 @@ impl Control for ControlService {
             node,
             on,
             at: now(),
-            until: self.ends_at(until_unix_ms)?,
+            until: self.parse_end_time(until_unix_ms)?,
         })
         .await
     }
@@ -374,7 +374,7 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
-        understood(&state, "setting tags with pgctl")?;
+        require_upgrade_level(&state, "setting tags with pgctl")?;
         let set = set
             .into_iter()
             .map(normalize_tag)
@@ -399,12 +399,12 @@ impl Control for ControlService {
         &self,
         request: Request<wire::ChangeAccessRequest>,
     ) -> Result<Response<wire::Change>, Status> {
-        let asked = request.into_inner();
-        understood(&self.consensus.state(), "listing and revoking credentials")?;
+        let message = request.into_inner();
+        require_upgrade_level(&self.consensus.state(), "listing and revoking credentials")?;
         self.change(Command::ChangeAccess {
-            change: access::change(&asked, self.visits.secret_file().is_some())?,
-            request: request_id(asked.request)?,
-            name: asked.name,
+            change: access::change(&message, self.request_state.secret_file().is_some())?,
+            request: request_id(message.request)?,
+            name: message.name,
             at: now(),
         })
         .await
@@ -415,7 +415,7 @@ impl Control for ControlService {
         request: Request<wire::ChangePasswordsRequest>,
     ) -> Result<Response<wire::Change>, Status> {
         let request = request_id(request.into_inner().request)?;
-        understood(&self.consensus.state(), "password rotation")?;
+        require_upgrade_level(&self.consensus.state(), "password rotation")?;
         self.change(Command::ChangeSecrets {
             request,
             secrets: new_secrets(),
@@ -425,9 +425,9 @@ impl Control for ControlService {
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::Secret>, Status> {
-        let visitor = request.extensions().get::<Visitor>().cloned();
-        let first = async |name, invited| {
-            let change = AccessChange::Joined { invited };
+        let visitor = request.extensions().get::<ClientIdentity>().cloned();
+        let redeem_invitation = async |name, invited| {
+            let change = CredentialChange::Joined { invited };
             // Use a fresh request ID, so that a retry is not deduplicated: the secret is released only once.
             let request = RequestId(format!("join-{:x}", rand::random::<u128>()));
             let at = now();
@@ -439,7 +439,7 @@ impl Control for ControlService {
             };
             self.change(join).await.map(drop)
         };
-        access::join(&self.visits, visitor.as_ref(), first)
+        access::join(&self.request_state, visitor.as_ref(), redeem_invitation)
             .await
             .map(Response::new)
     }
@@ -457,7 +457,7 @@ impl Control for ControlService {
         &self,
         request: Request<wire::GetAuditRequest>,
     ) -> Result<Response<wire::Audit>, Status> {
-        access::audit(&self.visits, request.into_inner())
+        access::audit(&self.request_state, request.into_inner())
             .await
             .map(Response::new)
     }
@@ -474,7 +474,7 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
-        if earlier(&state, &request)?.is_some() {
+        if previous_result(&state, &request)?.is_some() {
             return Ok(Response::new(wire::Change { changed: true }));
         }
         let node = fence::target(&state, &name, even_primary, "fence")?;
@@ -509,7 +509,7 @@ impl Control for ControlService {
         let wire::ConfirmOffRequest { request, name } = request.into_inner();
         let request = Some(request_id(request)?);
         let state = self.consensus.state();
-        let proof = fence::confirmed(&state, self.overview.as_ref(), &name, now())?;
+        let proof = fence::operator_proof(&state, self.overview.as_ref(), &name, now())?;
         let proof = Box::new(proof);
         self.change(Command::RecordStonith { request, proof }).await
     }
@@ -518,18 +518,18 @@ impl Control for ControlService {
         &self,
         _: Request<wire::GetServerAuthoritiesRequest>,
     ) -> Result<Response<wire::ServerAuthorities>, Status> {
-        access::authorities(&self.visits).map(Response::new)
+        access::server_cas(&self.request_state).map(Response::new)
     }
 
     async fn restart_servers(
         &self,
         request: Request<wire::RestartServersRequest>,
     ) -> Result<Response<wire::Change>, Status> {
-        let asked = request.into_inner();
-        let request = request_id(asked.request.clone())?;
+        let message = request.into_inner();
+        let request = request_id(message.request.clone())?;
         let state = self.consensus.state();
-        understood(&state, "rolling restarts")?;
-        let command = restarts::command(&state, request, &asked, now())?;
+        require_upgrade_level(&state, "rolling restarts")?;
+        let command = restarts::command(&state, request, &message, now())?;
         self.change(command).await
     }
 
@@ -539,8 +539,8 @@ impl Control for ControlService {
     ) -> Result<Response<wire::Change>, Status> {
         let wire::ReloadServerRequest { request, name } = request.into_inner();
         request_id(request)?;
-        own_server::check(self.consensus.as_ref(), &name, "reload its server")?;
-        let reply = own_server::done("not-reloaded", &name, self.server.reload().await)?;
+        local_server::require_local_node(self.consensus.as_ref(), &name, "reload its server")?;
+        let reply = local_server::to_response("not-reloaded", &name, self.server.reload().await)?;
         self.announce(
             "server-reloaded",
             format!("{name}: the server reloaded its configuration"),
@@ -553,16 +553,16 @@ impl Control for ControlService {
         &self,
         request: Request<wire::CopyAnewRequest>,
     ) -> Result<Response<wire::Change>, Status> {
-        own_server::reinit(self, request.into_inner()).await
+        local_server::reinit(self, request.into_inner()).await
     }
 
     async fn direct_site(
         &self,
         request: Request<wire::DirectSiteRequest>,
     ) -> Result<Response<wire::Change>, Status> {
-        let asked = request.into_inner();
-        let request = request_id(asked.request.clone())?;
-        site::direct(self, request, &asked).await
+        let message = request.into_inner();
+        let request = request_id(message.request.clone())?;
+        site::handle_command(self, request, &message).await
     }
 
     async fn test_fence(

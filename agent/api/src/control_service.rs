@@ -1,11 +1,11 @@
 //! The control service's dependencies, and helpers for proposing changes.
 
-use super::refusal;
-use super::visits::{Told, Visits};
+use super::errors;
+use super::request_state::{AuditDetail, RequestState};
 use agent_core::cluster::{Applied, ClusterState, Command, FailoverRisk, UPGRADE_LEVEL, failover_risk};
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
-use agent_ports::{Consensus, FenceDevices, Overview, ServerHere};
+use agent_ports::{Consensus, FenceDevices, Overview, LocalServerControl};
 use proto::control as wire;
 use proto::control::control_server::ControlServer;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ pub struct ControlService {
     pub(super) consensus: Arc<dyn Consensus>,
     pub(super) overview: Arc<dyn Overview>,
     pub(super) devices: Arc<dyn FenceDevices>,
-    pub(super) server: Arc<dyn ServerHere>,
-    pub(super) visits: Arc<Visits>,
+    pub(super) server: Arc<dyn LocalServerControl>,
+    pub(super) request_state: Arc<RequestState>,
 }
 
 impl ControlService {
@@ -31,15 +31,15 @@ impl ControlService {
         consensus: Arc<dyn Consensus>,
         overview: Arc<dyn Overview>,
         devices: Arc<dyn FenceDevices>,
-        server: Arc<dyn ServerHere>,
-        visits: Arc<Visits>,
+        server: Arc<dyn LocalServerControl>,
+        request_state: Arc<RequestState>,
     ) -> ControlService {
         ControlService {
             consensus,
             overview,
             devices,
             server,
-            visits,
+            request_state,
         }
     }
 
@@ -53,17 +53,17 @@ impl ControlService {
         self.consensus
             .propose(command, PROPOSE_DEADLINE)
             .await
-            .map_err(refusal::of_propose)
+            .map_err(errors::from_propose_error)
     }
 
     pub(super) async fn change(&self, command: Command) -> Result<Response<wire::Change>, Status> {
-        let told = Told::command(&command);
+        let audit_detail = AuditDetail::command(&command);
         let applied = self.propose(command).await?;
         self.wait_until_visible().await;
         let mut response = Response::new(wire::Change {
             changed: applied != Applied::Unchanged,
         });
-        response.extensions_mut().insert(told);
+        response.extensions_mut().insert(audit_detail);
         Ok(response)
     }
 
@@ -85,14 +85,14 @@ impl ControlService {
     }
 
     /// Converts the end time of a pause or of maintenance. Zero means no end time.
-    pub(super) fn ends_at(&self, unix_ms: u64) -> Result<Option<WallTime>, Status> {
+    pub(super) fn parse_end_time(&self, unix_ms: u64) -> Result<Option<WallTime>, Status> {
         if unix_ms > 0 {
-            understood(&self.consensus.state(), "pauses with an end time")?;
+            require_upgrade_level(&self.consensus.state(), "pauses with an end time")?;
         }
         Ok(Some(WallTime(unix_ms)).filter(|_| unix_ms > 0))
     }
 
-    pub(super) fn risk_of(&self, state: &ClusterState, to: NodeId) -> FailoverRisk {
+    pub(super) fn assess_failover(&self, state: &ClusterState, to: NodeId) -> FailoverRisk {
         failover_risk(
             state,
             &self.overview.view(),
@@ -102,14 +102,14 @@ impl ControlService {
     }
 }
 
-/// Rejects the use of feature `what` unless the cluster has reached `UPGRADE_LEVEL`.
-pub(super) fn understood(state: &ClusterState, what: &str) -> Result<(), Status> {
+/// Rejects the use of feature `feature` unless the cluster has reached `UPGRADE_LEVEL`.
+pub(super) fn require_upgrade_level(state: &ClusterState, feature: &str) -> Result<(), Status> {
     if state.level >= UPGRADE_LEVEL {
         return Ok(());
     }
-    Err(refusal::conflict(
+    Err(errors::conflict(
         "not-understood-by-all",
-        format!("not every agent supports {what}"),
+        format!("not every agent supports {feature}"),
         "Upgrade the agents that \"pgctl status\" lists as outdated.",
     ))
 }

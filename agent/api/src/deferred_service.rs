@@ -12,41 +12,41 @@ use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
 /// Responds with `UNAVAILABLE` until the real service is installed.
-pub struct Late<S> {
+pub struct DeferredService<S> {
     service: Arc<OnceLock<S>>,
     waiting_for: watch::Receiver<Vec<String>>,
 }
 
-impl<S> Clone for Late<S> {
+impl<S> Clone for DeferredService<S> {
     fn clone(&self) -> Self {
-        Late {
+        DeferredService {
             service: self.service.clone(),
             waiting_for: self.waiting_for.clone(),
         }
     }
 }
 
-impl<S> Late<S> {
+impl<S> DeferredService<S> {
     /// `waiting_for` has the reasons why the node has not joined a cluster, which are reported to clients.
     #[must_use]
     pub fn new(waiting_for: watch::Receiver<Vec<String>>) -> Self {
-        Late {
+        DeferredService {
             service: Arc::default(),
             waiting_for,
         }
     }
 
     /// Forwards all further requests to `service`. Later calls are ignored.
-    pub fn open(&self, service: S) {
+    pub fn install(&self, service: S) {
         let _ = self.service.set(service);
     }
 }
 
-impl<S: NamedService> NamedService for Late<S> {
+impl<S: NamedService> NamedService for DeferredService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<http::Request<Body>> for Late<S>
+impl<S> Service<http::Request<Body>> for DeferredService<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
         + Clone
@@ -76,7 +76,7 @@ where
                     false => format!("this agent does not belong to a cluster yet: {reasons:.2000}"),
                 });
                 // The client would mistake a rejection quoted from a peer for its own authentication failure.
-                if trust::refused(&status).is_some() {
+                if trust::authentication_error(&status).is_some() {
                     status = Status::unavailable(
                         "this agent does not belong to a cluster yet: another member rejected its \
                          credentials; check the agent's log",

@@ -1,6 +1,6 @@
 //! Implements `pgctl explain` and `pgctl events`.
 
-use super::describe;
+use super::cluster_status;
 use agent_core::cluster::ClusterState;
 use agent_ports::{Consensus, Overview};
 use proto::control as wire;
@@ -20,7 +20,7 @@ pub(super) async fn explanation(consensus: &dyn Consensus, overview: &dyn Overvi
     let state = consensus.state();
     let view = overview.view();
     let nodes = state.members.iter().map(|(node, member)| {
-        let told = if *node == consensus.node_id() {
+        let reasons = if *node == consensus.node_id() {
             overview.explain_node()
         } else {
             view.reports
@@ -31,11 +31,11 @@ pub(super) async fn explanation(consensus: &dyn Consensus, overview: &dyn Overvi
         wire::NodeExplanation {
             node: member.name.clone(),
             report_age_ms: overview.report_age(*node).map(super::milliseconds),
-            gates: told.into_iter().map(describe::gate).collect(),
+            gates: reasons.into_iter().map(cluster_status::gate).collect(),
         }
     });
     wire::Explanation {
-        cluster: cluster.into_iter().map(describe::gate).collect(),
+        cluster: cluster.into_iter().map(cluster_status::gate).collect(),
         cluster_unreachable: unreachable,
         nodes: nodes.collect(),
     }
@@ -43,7 +43,7 @@ pub(super) async fn explanation(consensus: &dyn Consensus, overview: &dyn Overvi
 
 /// Streams events starting at number `from`. With `follow`, the stream stays open for new events.
 pub(super) fn events(mut states: watch::Receiver<Arc<ClusterState>>, from: u64, follow: bool) -> EventStream {
-    let (tell, told) = mpsc::channel(64);
+    let (sender, receiver) = mpsc::channel(64);
     tokio::spawn(async move {
         let mut next = from;
         loop {
@@ -55,7 +55,7 @@ pub(super) fn events(mut states: watch::Receiver<Arc<ClusterState>>, from: u64, 
                     kind: event.kind.clone(),
                     text: agent_core::redact::record(&event.text),
                 };
-                if tell.send(Ok(event)).await.is_err() {
+                if sender.send(Ok(event)).await.is_err() {
                     return;
                 }
             }
@@ -65,10 +65,10 @@ pub(super) fn events(mut states: watch::Receiver<Arc<ClusterState>>, from: u64, 
                 return;
             }
             tokio::select! {
-                () = tell.closed() => return,
+                () = sender.closed() => return,
                 changed = states.changed() => if changed.is_err() { return },
             }
         }
     });
-    ReceiverStream::new(told)
+    ReceiverStream::new(receiver)
 }

@@ -1,7 +1,7 @@
 //! Reports the cluster's feature level, and the members that prevent an increase.
 
 use agent_core::cluster::{ClusterState, FEATURE_LEVEL};
-use agent_core::decide::cluster::FRESH;
+use agent_core::decide::cluster::REPORT_MAX_AGE;
 use agent_core::ids::NodeId;
 use agent_core::view::ClusterView;
 use agent_ports::Consensus;
@@ -15,16 +15,16 @@ pub(super) fn feature_level(
     consensus: &dyn Consensus,
     age: impl Fn(NodeId) -> Option<Duration>,
 ) -> FeatureLevel {
-    let told = |node: NodeId| {
+    let reported_level = |node: NodeId| {
         let (_, report) = view.reports.get(&node)?;
-        age(node).is_some_and(|age| age <= FRESH).then_some(report.level)
+        age(node).is_some_and(|age| age <= REPORT_MAX_AGE).then_some(report.level)
     };
-    let newest = state.members.keys().filter_map(|node| told(*node));
+    let newest = state.members.keys().filter_map(|node| reported_level(*node));
     let newest = newest.fold(FEATURE_LEVEL.max(state.level), u64::max);
     // Reports of other nodes are relayed by the Raft leader, and a level 0 agent drops fields that it does not know.
     let (me, leader) = (consensus.node_id(), consensus.raft_leader());
-    let lossy = leader.filter(|leader| *leader != me && told(*leader) == Some(0));
-    let why = |node: NodeId| match (told(node), lossy) {
+    let outdated_leader = leader.filter(|leader| *leader != me && reported_level(*leader) == Some(0));
+    let blocker = |node: NodeId| match (reported_level(node), outdated_leader) {
         (Some(level), _) if level >= newest => None,
         (Some(0), Some(leader)) if node != leader && node != me => Some(format!(
             "unknown while the older agent of {} is the Raft leader",
@@ -34,9 +34,9 @@ pub(super) fn feature_level(
         (None, _) => Some("no report received: start the agent, or remove the member".to_owned()),
     };
     let held_back_by = state.members.iter().filter_map(|(node, member)| {
-        let why = why(*node).filter(|_| state.level < newest)?;
+        let blocker = blocker(*node).filter(|_| state.level < newest)?;
         let node = member.name.clone();
-        Some(HeldBack { node, why })
+        Some(HeldBack { node, why: blocker })
     });
     FeatureLevel {
         level: state.level,

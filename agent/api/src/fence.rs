@@ -1,7 +1,7 @@
 //! Handlers for manual fencing and fence device tests.
 
-use super::admit::member;
-use super::{milliseconds, refusal};
+use super::validate_request::member;
+use super::{milliseconds, errors};
 use agent_core::cluster::{ClusterState, StonithProof};
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tonic::Status;
 
 /// A node that has reported within this time is considered powered on.
-const ALIVE: Duration = Duration::from_secs(5);
+const ALIVE_WITHIN: Duration = Duration::from_secs(5);
 /// The maximum length of a stored reason, in characters.
 const REASON_MAX: usize = 200;
 
@@ -20,13 +20,13 @@ pub(super) fn target(
     state: &ClusterState,
     name: &str,
     even_primary: bool,
-    what: &str,
+    action: &str,
 ) -> Result<NodeId, Status> {
     let node = member(state, name)?;
     if state.holder == Some(node) && !even_primary {
-        return Err(refusal::conflict(
+        return Err(errors::conflict(
             "is-the-primary",
-            format!("cannot {what} node \"{name}\" without causing a failover: it is the primary"),
+            format!("cannot {action} node \"{name}\" without causing a failover: it is the primary"),
             "Run \"pgctl switchover\" first, or retry with --yes-fence-primary.",
         ));
     }
@@ -44,7 +44,7 @@ pub(super) fn reason(given: &str) -> String {
 }
 
 /// Builds a STONITH proof from an operator's confirmation that the lease holder's machine is off.
-pub(super) fn confirmed(
+pub(super) fn operator_proof(
     state: &ClusterState,
     overview: &dyn Overview,
     name: &str,
@@ -52,14 +52,14 @@ pub(super) fn confirmed(
 ) -> Result<StonithProof, Status> {
     let node = member(state, name)?;
     if state.holder != Some(node) {
-        return Err(refusal::conflict(
+        return Err(errors::conflict(
             "not-the-holder",
             format!("node \"{name}\" is not the lease holder and needs no fence confirmation"),
             "Run \"pgctl explain\" to see what the cluster is waiting for.",
         ));
     }
-    if let Some(age) = overview.report_age(node).filter(|age| *age < ALIVE) {
-        return Err(refusal::conflict(
+    if let Some(age) = overview.report_age(node).filter(|age| *age < ALIVE_WITHIN) {
+        return Err(errors::conflict(
             "it-is-on",
             format!(
                 "node \"{name}\" is not powered off: it sent a report {} ms ago",
@@ -90,12 +90,12 @@ pub(super) async fn test(
     raft_leader: Option<NodeId>,
 ) -> wire::FenceTest {
     let results = devices.test(node).await;
-    let able = |by: &DeviceTest| by.error.is_empty();
+    let reached_device = |by: &DeviceTest| by.error.is_empty();
     let mut turned_off = None;
     if off {
         // Prefer the Raft leader, whose coordinator would operate the device in a real failover.
-        let leader = results.iter().find(|by| able(by) && Some(by.by) == raft_leader);
-        if let Some(by) = leader.or_else(|| results.iter().find(|by| able(by))) {
+        let leader = results.iter().find(|by| reached_device(by) && Some(by.by) == raft_leader);
+        if let Some(by) = leader.or_else(|| results.iter().find(|by| reached_device(by))) {
             turned_off = Some(result(state, &devices.turn_off(node, by.by).await));
         }
     }

@@ -4,7 +4,7 @@
 //! PostgreSQL server delays it. Each response is a pure function of the latest [`HealthSnapshot`]
 //! ([`agent_core::health`]). Nothing here waits for anything but the client.
 
-use agent_core::health::{HealthAnswer, HealthSnapshot, Instants, respond};
+use agent_core::health::{HealthResponse, HealthSnapshot, RequestTime, respond};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -25,10 +25,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
-use trust::{Door, Visit};
+use trust::{OptionalTlsAcceptor, AcceptedStream};
 
 /// Reads the clocks that a response depends on.
-pub type Clock = Arc<dyn Fn() -> Instants + Send + Sync>;
+pub type Clock = Arc<dyn Fn() -> RequestTime + Send + Sync>;
 
 /// Resource limits for unauthenticated clients.
 #[derive(Debug, Clone, Copy)]
@@ -62,14 +62,14 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Starts serving on `listener` from the latest value of `snapshots`. If `door` is set, the port also accepts TLS.
+    /// Starts serving on `listener` from the latest value of `snapshots`. If `tls_acceptor` is set, the port also accepts TLS.
     ///
     /// # Errors
     ///
     /// Fails if the thread or its runtime cannot be created.
     pub fn start(
         listener: TcpListener,
-        door: Option<Arc<Door>>,
+        tls_acceptor: Option<Arc<OptionalTlsAcceptor>>,
         limits: HttpLimits,
         snapshots: watch::Receiver<Arc<HealthSnapshot>>,
         clock: Clock,
@@ -84,7 +84,7 @@ impl HttpServer {
             tokio::net::TcpListener::from_std(listener)?
         };
         let (stop, stopped) = oneshot::channel();
-        let answers = Arc::new(Answers {
+        let responder = Arc::new(Responder {
             snapshots,
             clock,
             requests: AtomicU64::new(0),
@@ -92,7 +92,7 @@ impl HttpServer {
         });
         let thread = std::thread::Builder::new()
             .name("http".to_owned())
-            .spawn(move || runtime.block_on(accept(listener, door, limits, answers, stopped)))?;
+            .spawn(move || runtime.block_on(accept(listener, tls_acceptor, limits, responder, stopped)))?;
         Ok(HttpServer {
             address,
             stop: Some(stop),
@@ -119,9 +119,9 @@ impl Drop for HttpServer {
 
 async fn accept(
     listener: tokio::net::TcpListener,
-    door: Option<Arc<Door>>,
+    tls_acceptor: Option<Arc<OptionalTlsAcceptor>>,
     limits: HttpLimits,
-    answers: Arc<Answers>,
+    responder: Arc<Responder>,
     mut stopped: oneshot::Receiver<()>,
 ) {
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
@@ -141,40 +141,40 @@ async fn accept(
         };
         // Responses are small, and a load balancer waits for each one.
         let _ = stream.set_nodelay(true);
-        make_room(&mut open, limits.connections);
-        let answers = Arc::clone(&answers);
-        let conversation = match door.clone() {
-            None => tokio::spawn(converse(stream, limits.idle, answers)),
-            Some(door) => tokio::spawn(async move {
-                match door.accept(stream).await {
-                    Ok(Visit::Plain(stream)) => converse(stream, limits.idle, answers).await,
-                    Ok(Visit::Tls(stream)) => converse(stream, limits.idle, answers).await,
+        evict_oldest(&mut open, limits.connections);
+        let responder = Arc::clone(&responder);
+        let task = match tls_acceptor.clone() {
+            None => tokio::spawn(serve_http(stream, limits.idle, responder)),
+            Some(tls_acceptor) => tokio::spawn(async move {
+                match tls_acceptor.accept(stream).await {
+                    Ok(AcceptedStream::Plain(stream)) => serve_http(stream, limits.idle, responder).await,
+                    Ok(AcceptedStream::Tls(stream)) => serve_http(stream, limits.idle, responder).await,
                     Err(error) => tracing::trace!(%error, "could not establish HTTP connection"),
                 }
             }),
         };
-        open.push_back(conversation.abort_handle());
+        open.push_back(task.abort_handle());
     }
 }
 
-fn make_room(open: &mut VecDeque<AbortHandle>, most: usize) {
-    if open.len() < most {
+fn evict_oldest(open: &mut VecDeque<AbortHandle>, limit: usize) {
+    if open.len() < limit {
         return;
     }
     open.retain(|connection| !connection.is_finished());
-    while open.len() >= most {
+    while open.len() >= limit {
         if let Some(oldest) = open.pop_front() {
             oldest.abort();
         }
     }
 }
 
-async fn converse<S>(stream: S, idle: Duration, answers: Arc<Answers>)
+async fn serve_http<S>(stream: S, idle: Duration, responder: Arc<Responder>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let service = service_fn(|request: Request<Incoming>| {
-        let response = answers.answer(&request);
+        let response = responder.handle(&request);
         async move { Ok::<_, Infallible>(response) }
     });
     let connection = http1::Builder::new()
@@ -190,17 +190,17 @@ where
     }
 }
 
-struct Answers {
+struct Responder {
     snapshots: watch::Receiver<Arc<HealthSnapshot>>,
     clock: Clock,
     requests: AtomicU64,
     refused: AtomicU64,
 }
 
-impl Answers {
-    fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+impl Responder {
+    fn handle(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         self.requests.fetch_add(1, Ordering::Relaxed);
-        let mut answer = if [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {
+        let mut reply = if [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {
             let snapshot = Arc::clone(&self.snapshots.borrow());
             // Read the clock after taking the snapshot, so that the snapshot is never newer than the reading.
             respond(
@@ -210,31 +210,31 @@ impl Answers {
                 (self.clock)(),
             )
         } else {
-            HealthAnswer {
+            HealthResponse {
                 status: 405,
                 content_type: "application/json",
                 body: r#"{"error":"this port only answers; use pgctl to change anything"}"#.to_owned(),
             }
         };
-        if answer.status >= 500 {
+        if reply.status >= 500 {
             self.refused.fetch_add(1, Ordering::Relaxed);
         }
         if request.uri().path() == "/metrics" {
-            self.append_own_metrics(&mut answer.body);
+            self.append_own_metrics(&mut reply.body);
         }
         // HEAD gets the length of the body that a GET would have; OPTIONS has none.
         let body = if *request.method() == Method::OPTIONS {
             String::new()
         } else {
-            answer.body
+            reply.body
         };
         let mut response = Response::new(Full::new(Bytes::from(body)));
         *response.status_mut() =
-            StatusCode::from_u16(answer.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+            StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static(answer.content_type));
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        if answer.status == 405 || *request.method() == Method::OPTIONS {
+        if reply.status == 405 || *request.method() == Method::OPTIONS {
             headers.insert(ALLOW, METHODS);
         }
         response

@@ -3,48 +3,48 @@
 //! This crate depends on the port traits and the core. It never waits for a server and makes no decisions.
 
 mod access;
-mod admit;
+mod validate_request;
 mod arguments;
 mod audit_log;
-mod authorise;
+mod authorize;
 pub mod control;
 mod control_service;
 mod deferred_service;
-mod describe;
+mod cluster_status;
 mod explain;
 mod feature_level;
 mod fence;
 pub mod http;
 mod listen;
-mod own_server;
+mod local_server;
 mod procedures;
-mod progress;
+mod switchover_progress;
 pub mod reflection;
-mod refusal;
+mod errors;
 mod restarts;
 mod revocation;
 mod settings;
 mod settings_check;
 mod site;
 mod visibility;
-mod visits;
+mod request_state;
 
 #[cfg(test)]
 mod control_tests;
 #[cfg(test)]
-mod http_noise_tests;
+mod http_fuzz_tests;
 #[cfg(test)]
 mod http_tests;
 
-pub use authorise::Authorised;
-pub use deferred_service::Late;
+pub use authorize::Authorized;
+pub use deferred_service::DeferredService;
 pub use listen::{BindError, listen, take_over};
 pub use procedures::ProcedureService;
-pub use visits::Visits;
+pub use request_state::RequestState;
 
 use std::time::Duration;
 
 /// Converts a duration to milliseconds for a protobuf field, saturating on overflow.
-fn milliseconds(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -40,8 +40,8 @@ pub fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, Bin
 }
 
 /// How long [`take_over`] keeps retrying.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(3);
-const TRY_AGAIN: Duration = Duration::from_millis(10);
+const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Like [`listen`], but retries briefly if the port is in use. Used for the first port that an agent opens: a killed
 /// agent may appear dead, yet keeps its ports until its last thread has returned from disk I/O.
@@ -50,13 +50,13 @@ const TRY_AGAIN: Duration = Duration::from_millis(10);
 ///
 /// As for [`listen`].
 pub fn take_over(key: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match listen(key, address) {
             Err(error)
-                if error.source.kind() == ErrorKind::AddrInUse && begun.elapsed() < TAKEN_OVER_WITHIN =>
+                if error.source.kind() == ErrorKind::AddrInUse && started.elapsed() < TAKE_OVER_TIMEOUT =>
             {
-                std::thread::sleep(TRY_AGAIN);
+                std::thread::sleep(RETRY_INTERVAL);
             }
             outcome => return outcome,
         }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_taken_over_as_soon_as_the_agent_before_has_let_it_go() {
+    fn takes_over_port_once_it_is_released() {
         let first = listen("peer.listen", "127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let address = first.local_addr().expect("bound");
         let last_thread = std::thread::spawn(move || {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_taken_is_named_with_its_key() {
+    fn bind_error_names_key_and_address() {
         let first = listen("http.listen", "127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let taken = first.local_addr().expect("bound");
         let error = listen("http.listen", taken).expect_err("taken").to_string();

@@ -1,8 +1,8 @@
 //! Handlers for rolling restart requests.
 
-use super::admit::{earlier, member};
-use super::refusal;
-use agent_core::cluster::{ClusterState, Command, ProcedureKind, RestartAct};
+use super::validate_request::{previous_result, member};
+use super::errors;
+use agent_core::cluster::{ClusterState, Command, ProcedureKind, RestartCommand};
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
 use proto::control as wire;
@@ -13,30 +13,30 @@ use tonic::Status;
 pub(super) fn command(
     state: &ClusterState,
     request: RequestId,
-    asked: &wire::RestartServersRequest,
+    message: &wire::RestartServersRequest,
     now: WallTime,
 ) -> Result<Command, Status> {
-    let act = if asked.cancel {
-        RestartAct::End {
+    let command = if message.cancel {
+        RestartCommand::End {
             why: "canceled by an operator".to_owned(),
         }
     } else {
-        let nodes = asked.nodes.iter().map(|name| member(state, name));
+        let nodes = message.nodes.iter().map(|name| member(state, name));
         let nodes: BTreeSet<_> = nodes.collect::<Result<_, Status>>()?;
-        if asked.due_unix_ms == 0 && earlier(state, &request)?.is_none() {
+        if message.due_unix_ms == 0 && previous_result(state, &request)?.is_none() {
             state
                 .may_start(ProcedureKind::Restart)
-                .map_err(refusal::of_rejection)?;
+                .map_err(errors::from_rejection)?;
         }
-        RestartAct::Order {
+        RestartCommand::Order {
             nodes,
-            due: Some(WallTime(asked.due_unix_ms)).filter(|due| due.0 > 0),
-            in_place: asked.in_place,
+            due: Some(WallTime(message.due_unix_ms)).filter(|due| due.0 > 0),
+            in_place: message.in_place,
         }
     };
     Ok(Command::Restart {
         request: Some(request),
-        act,
+        act: command,
         at: now,
     })
 }

@@ -1,8 +1,8 @@
 //! Ends response streams when a credential is revoked or expires.
 
-use super::refusal::unknown_outcome;
-use super::visits::Visits;
-use agent_core::cluster::Accesses;
+use super::errors::unknown_outcome;
+use super::request_state::RequestState;
+use agent_core::cluster::CredentialRegistry;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// An external CA may renew certificates automatically. Its newer certificates therefore count only after the name
 /// has been registered again.
-pub fn is_revoked(accesses: &Accesses, caller: &Caller) -> bool {
+pub fn is_revoked(accesses: &CredentialRegistry, caller: &Caller) -> bool {
     let Some(name) = &caller.name else {
         return false;
     };
@@ -33,7 +33,7 @@ pub fn is_revoked(accesses: &Accesses, caller: &Caller) -> bool {
 }
 
 /// Forwards `body` while the caller's credential is valid. `changes` is true if the stream reports on an operation.
-pub fn while_valid(body: Body, visits: Arc<Visits>, caller: Caller, changes: bool) -> Body {
+pub fn while_valid(body: Body, visits: Arc<RequestState>, caller: Caller, changes: bool) -> Body {
     let frames = futures::stream::unfold(Some((body, visits, caller)), move |open| async move {
         let (mut body, visits, caller) = open?;
         loop {

@@ -1,19 +1,19 @@
 //! Reads, validates and changes cluster settings by name, for `pgctl config`.
 
-use super::refusal;
+use super::errors;
 use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
 use agent_core::redact::{KEEP_SECRETS, RedactedSettings};
 use agent_core::timing::{Timing, TimingCheck};
 use agent_core::view::ClusterView;
-use agent_ports::ServerHere;
-use agent_ports::nearest::nearest;
+use agent_ports::LocalServerControl;
+use agent_ports::suggest::closest_match;
 use proto::control as wire;
 use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Lists all settings with their defaults and allowed values. Secrets are redacted.
-pub(super) fn shown(state: &ClusterState, settings: &Settings) -> wire::Settings {
-    let redacted = RedactedSettings::of(state);
+pub(super) fn to_proto(state: &ClusterState, settings: &Settings) -> wire::Settings {
+    let redacted = RedactedSettings::from_state(state);
     let defaults = Settings::default();
     let rows = SETTING_KEYS.iter().map(|key| wire::Setting {
         key: key.name.to_owned(),
@@ -36,21 +36,21 @@ pub(super) fn shown(state: &ClusterState, settings: &Settings) -> wire::Settings
 }
 
 /// Lists the retained versions of the settings, including the current one.
-pub(super) fn past(state: &ClusterState) -> wire::PastSettings {
-    let redacted = RedactedSettings::of(state);
+pub(super) fn entry(state: &ClusterState) -> wire::PastSettings {
+    let redacted = RedactedSettings::from_state(state);
     let version = |settings: &Settings| wire::SettingsVersion {
         version: settings.version,
         settings: settings
-            .named()
+            .to_map()
             .iter()
             .map(|(key, value)| (key.clone(), redacted.show(settings.version, key, value)))
             .collect(),
         ..wire::SettingsVersion::default()
     };
-    let kept = state.past_settings.iter().map(|past| wire::SettingsVersion {
-        at_unix_ms: past.at.map(|at| at.0),
-        by: past.by.clone(),
-        ..version(&past.settings)
+    let kept = state.past_settings.iter().map(|entry| wire::SettingsVersion {
+        at_unix_ms: entry.at.map(|at| at.0),
+        by: entry.by.clone(),
+        ..version(&entry.settings)
     });
     let mut versions: Vec<wire::SettingsVersion> = kept.collect();
     if versions.is_empty() {
@@ -60,17 +60,17 @@ pub(super) fn past(state: &ClusterState) -> wire::PastSettings {
 }
 
 /// Validates changed PostgreSQL settings with a server's binaries.
-pub(super) async fn try_on_a_server(
-    server: &dyn ServerHere,
+pub(super) async fn validate_on_server(
+    server: &dyn LocalServerControl,
     before: &Settings,
     after: &Settings,
 ) -> Result<(), Status> {
     if after.postgres == before.postgres || after.postgres.is_empty() {
         return Ok(());
     }
-    match server.refuses(after.postgres.clone()).await {
+    match server.rejected_settings(after.postgres.clone()).await {
         Ok(refused) if refused.is_empty() => Ok(()),
-        Ok(refused) => Err(refusal::invalid(
+        Ok(refused) => Err(errors::invalid(
             "bad-settings",
             refused.join("; "),
             "Test values with \"pgctl config check KEY=VALUE\".",
@@ -85,7 +85,7 @@ pub(super) async fn try_on_a_server(
 }
 
 /// Applies `assignments` in order and resolves placeholders. Returns the resulting settings and all validation errors.
-pub(super) fn assigned(state: &ClusterState, assignments: &[wire::Assignment]) -> (Settings, Vec<String>) {
+pub(super) fn apply_assignments(state: &ClusterState, assignments: &[wire::Assignment]) -> (Settings, Vec<String>) {
     let mut changed = state.settings.clone();
     let mut problems = Vec::new();
     for wire::Assignment { key, value, unset } in assignments {
@@ -99,16 +99,16 @@ pub(super) fn assigned(state: &ClusterState, assignments: &[wire::Assignment]) -
         match done {
             Ok(()) => {}
             Err(error @ AssignError::UnknownKey { .. }) => {
-                let near = nearest(key, SETTING_KEYS.iter().map(|known| known.name));
-                problems.push(match near {
-                    Some(near) => format!("{error}; did you mean {near}?"),
+                let suggestion = closest_match(key, SETTING_KEYS.iter().map(|known| known.name));
+                problems.push(match suggestion {
+                    Some(suggestion) => format!("{error}; did you mean {suggestion}?"),
                     None => format!("{error}; \"pgctl config show\" lists the settings"),
                 });
             }
             Err(error) => problems.push(error.to_string()),
         }
     }
-    if let Err(error) = RedactedSettings::of(state).restore(&mut changed) {
+    if let Err(error) = RedactedSettings::from_state(state).restore(&mut changed) {
         problems.push(error.to_string());
     }
     if problems.is_empty()
@@ -119,25 +119,25 @@ pub(super) fn assigned(state: &ClusterState, assignments: &[wire::Assignment]) -
     (changed, problems)
 }
 
-/// Like `assigned`, but also checks the watchdogs and rejects the request on any error.
-pub(super) fn accepted(
+/// Like `apply_assignments`, but also checks the watchdogs and rejects the request on any error.
+pub(super) fn validated_settings(
     state: &ClusterState,
     assignments: &[wire::Assignment],
     watchdogs: &Watchdogs,
 ) -> Result<Settings, Status> {
     if assignments.is_empty() {
-        return Err(refusal::invalid(
+        return Err(errors::invalid(
             "nothing-to-change",
             "no setting was specified",
             "Use \"pgctl config set KEY=VALUE\".",
         ));
     }
-    let (changed, mut problems) = assigned(state, assignments);
+    let (changed, mut problems) = apply_assignments(state, assignments);
     problems.extend(watchdogs.problems(&changed.timing));
     if problems.is_empty() {
         Ok(changed)
     } else {
-        Err(refusal::invalid(
+        Err(errors::invalid(
             "bad-settings",
             problems.join("; "),
             "Test values with \"pgctl config check KEY=VALUE\".",
@@ -146,12 +146,12 @@ pub(super) fn accepted(
 }
 
 /// Returns all validation errors and the evaluated timing constraints.
-pub(super) fn checked(
+pub(super) fn check_report(
     state: &ClusterState,
     assignments: &[wire::Assignment],
     watchdogs: &Watchdogs,
 ) -> wire::SettingsCheck {
-    let (changed, mut problems) = assigned(state, assignments);
+    let (changed, mut problems) = apply_assignments(state, assignments);
     problems.extend(watchdogs.problems(&changed.timing));
     let timing = changed.timing.check().into_iter().map(|check| wire::TimingCheck {
         rule: check.rule,
@@ -162,7 +162,7 @@ pub(super) fn checked(
         timing: timing.collect(),
         problems,
         watchdog: watchdogs.checks(&changed.timing),
-        survives: Some(state.survives(&changed)),
+        survives: Some(state.describe_fault_tolerance(&changed)),
     }
 }
 
@@ -172,7 +172,7 @@ pub(super) struct Watchdogs(BTreeMap<(u64, bool), Vec<String>>);
 
 impl Watchdogs {
     /// Collects the watchdogs from the latest reports.
-    pub(super) fn of(state: &ClusterState, view: &ClusterView) -> Watchdogs {
+    pub(super) fn from_reports(state: &ClusterState, view: &ClusterView) -> Watchdogs {
         let mut found = Watchdogs::default();
         for (node, (_, report)) in &view.reports {
             if let Some(watchdog) = &report.watchdog {
@@ -186,7 +186,7 @@ impl Watchdogs {
         found
     }
 
-    fn each<'a>(&'a self, timing: &'a Timing) -> impl Iterator<Item = (bool, String, TimingCheck)> + 'a {
+    fn evaluate<'a>(&'a self, timing: &'a Timing) -> impl Iterator<Item = (bool, String, TimingCheck)> + 'a {
         self.0.iter().flat_map(|((timeout_s, required), nodes)| {
             let checks = timing.watchdog_check(*timeout_s).into_iter();
             checks.map(|check| (*required, nodes.join(", "), check))
@@ -194,7 +194,7 @@ impl Watchdogs {
     }
 
     fn checks(&self, timing: &Timing) -> Vec<wire::TimingCheck> {
-        let checks = self.each(timing).map(|(_, nodes, check)| wire::TimingCheck {
+        let checks = self.evaluate(timing).map(|(_, nodes, check)| wire::TimingCheck {
             rule: format!("watchdog of {nodes}: {}", check.rule),
             arithmetic: check.arithmetic,
             holds: check.holds,
@@ -206,15 +206,15 @@ impl Watchdogs {
     /// promoted.
     fn problems(&self, timing: &Timing) -> Vec<String> {
         let broken = self
-            .each(timing)
+            .evaluate(timing)
             .filter(|(required, _, check)| *required && !check.holds);
-        let told = broken.map(|(_, nodes, check)| {
+        let messages = broken.map(|(_, nodes, check)| {
             format!(
                 "lease timing does not fit the watchdog required by {nodes}: {} ({}); raise \
                  timing.promise_ms, or lower fencing.watchdog_timeout_s there",
                 check.rule, check.arithmetic
             )
         });
-        told.collect()
+        messages.collect()
     }
 }

@@ -2,8 +2,8 @@
 
 use super::settings;
 use agent_core::cluster::{ServerSettings, Settings};
-use agent_ports::ServerHere;
-use agent_ports::refusal::refuse;
+use agent_ports::LocalServerControl;
+use agent_ports::grpc_error::refuse;
 use tonic::{Code, Status};
 
 const INCLUDES: [&str; 3] = ["include", "include_if_exists", "include_dir"];
@@ -13,7 +13,7 @@ static QUEUE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Returns PostgreSQL's objection to the new settings, if any.
 pub(super) async fn problem(
-    server: &dyn ServerHere,
+    server: &dyn LocalServerControl,
     before: &Settings,
     after: &Settings,
     is_admin: bool,
@@ -27,7 +27,7 @@ pub(super) async fn problem(
         ));
     }
     let _turn = QUEUE.lock().await;
-    let result = settings::try_on_a_server(server, before, after).await;
+    let result = settings::validate_on_server(server, before, after).await;
     Ok(result.err().map(|status| status.message().to_owned()))
 }
 

@@ -1,13 +1,13 @@
 //! Standby clusters: status, and the checks that guard moving writes between two sites.
 
-use super::admit::earlier;
+use super::validate_request::previous_result;
 use super::control_service::ControlService;
-use super::refusal::{conflict, invalid};
-use agent_ports::other_site;
+use super::errors::{conflict, invalid};
+use agent_ports::source_conninfo;
 use agent_ports::wall_time;
 
-use agent_core::cluster::{ClusterState, Command, OtherSite, SiteAct, SitePhase, TARGET_MAX_AGE};
-use agent_core::handover::{self, Obstacle};
+use agent_core::cluster::{ClusterState, Command, SourceSite, SiteCommand, SitePhase, TARGET_MAX_AGE};
+use agent_core::site_handover::{self, Obstacle};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::Position;
 use agent_core::view::{ClusterView, Server, StandbyView};
@@ -16,45 +16,45 @@ use std::time::{Duration, Instant};
 use tonic::{Response, Status};
 
 /// How long the other site may take to receive the WAL that exists when `site follow` is requested.
-const CATCH_UP: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the other site's servers must stay stopped before a promotion considers them lost.
-const RESTART: Duration = Duration::from_secs(5);
+const RESTART_GRACE: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Checks and commits a request to follow another site or to be promoted.
-pub(super) async fn direct(
+pub(super) async fn handle_command(
     service: &ControlService,
     request: RequestId,
-    asked: &wire::DirectSiteRequest,
+    message: &wire::DirectSiteRequest,
 ) -> Result<Response<wire::Change>, Status> {
     let state = service.consensus.state();
-    let checked = !asked.even_if_it_serves && earlier(&state, &request)?.is_none();
-    let act = if asked.follow.is_empty() && !asked.verify_handover {
+    let checked = !message.even_if_it_serves && previous_result(&state, &request)?.is_none();
+    let command = if message.follow.is_empty() && !message.verify_handover {
         if checked {
             check_promotion(service, &state).await?;
         }
-        SiteAct::TakeOver
+        SiteCommand::TakeOver
     } else {
-        let site = other_site::read(&asked.follow, &asked.slot).map_err(|why| {
+        let site = source_conninfo::parse(&message.follow, &message.slot).map_err(|why| {
             invalid(
                 "not-a-site",
                 why,
                 "Specify a connection string for the servers of the source cluster.",
             )
         })?;
-        if asked.verify_handover {
+        if message.verify_handover {
             verify_handover(service, &state, site).await?;
             return Ok(Response::new(wire::Change { changed: false }));
         }
         if checked && state.following.is_none() {
             check_successor(service, &state, &site).await?;
         }
-        SiteAct::Follow { site }
+        SiteCommand::Follow { site }
     };
     service
         .change(Command::Site {
             request: Some(request),
-            act,
+            act: command,
             at: wall_time::stamp(),
         })
         .await
@@ -75,10 +75,10 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     let (Some(following), Some(system)) = (following, state.system_id) else {
         return Ok(());
     };
-    let deadline = Instant::now() + RESTART;
+    let deadline = Instant::now() + RESTART_GRACE;
     let others = loop {
         let others = service.server.probe_site(following.site.clone()).await;
-        if !handover::may_be_restarting(&others) || Instant::now() >= deadline {
+        if !site_handover::may_be_restarting(&others) || Instant::now() >= deadline {
             break others;
         }
         tokio::time::sleep(POLL).await;
@@ -101,8 +101,8 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     });
     // As in the coordinator: the receiving node is promoted if tags hold back all nodes.
     let best = candidates
-        .filter(|(_, node)| state.held_back(*node).is_none() || state.creator == Some(*node))
-        .max_by_key(|(at, node)| (state.held_back(*node).is_none(), *at));
+        .filter(|(_, node)| state.no_failover_reason(*node).is_none() || state.creator == Some(*node))
+        .max_by_key(|(at, node)| (state.no_failover_reason(*node).is_none(), *at));
     let Some((ours, _)) = best.filter(|_| !others.is_empty()) else {
         return Err(conflict(
             "site-not-ready",
@@ -110,17 +110,17 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
             "Check the nodes with \"pgctl list\".",
         ));
     };
-    let mut verdict = handover::may_promote(system, ours, &others);
-    if state.creator.is_some_and(is_running) && lead(state, &view).is_some_and(streams) {
+    let mut verdict = site_handover::may_promote(system, ours, &others);
+    if state.creator.is_some_and(is_running) && receiving_standby(state, &view).is_some_and(is_streaming) {
         verdict = Err(Obstacle::Primary(following.site.to_string()));
     }
-    if let Some((theirs, node)) = positions().max().filter(|(at, _)| handover::is_behind(ours, *at)) {
+    if let Some((theirs, node)) = positions().max().filter(|(at, _)| site_handover::is_behind(ours, *at)) {
         let server = format!("node \"{}\"", state.name_of(node));
         verdict = verdict.and(Err(Obstacle::MissingWal { server, theirs, ours }));
     }
     for (node, _) in state.data_members() {
         let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
-        let unknown = pg.is_none_or(|pg| pg.strayed.is_none() && handover::has_unknown_wal(&pg.server));
+        let unknown = pg.is_none_or(|pg| pg.strayed.is_none() && site_handover::has_unknown_wal(&pg.server));
         if unknown && is_running(node) {
             verdict = verdict.and(Err(Obstacle::UnknownPosition(state.name_of(node))));
         }
@@ -151,7 +151,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
 async fn check_successor(
     service: &ControlService,
     state: &ClusterState,
-    site: &OtherSite,
+    site: &SourceSite,
 ) -> Result<(), Status> {
     let view = service.overview.view();
     // Without a running primary, no write downtime starts here. The verification afterward still applies.
@@ -161,12 +161,12 @@ async fn check_successor(
     ) else {
         return Ok(());
     };
-    let deadline = Instant::now() + CATCH_UP;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         let others = service.server.probe_site(site.clone()).await;
-        match handover::has_received(system, ours, &others) {
+        match site_handover::has_received(system, ours, &others) {
             Ok(()) => return Ok(()),
-            Err(_) if handover::has_primary(system, &others) => return Ok(()),
+            Err(_) if site_handover::has_primary(system, &others) => return Ok(()),
             Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL).await,
             Err(obstacle) => {
                 return Err(conflict(
@@ -184,7 +184,7 @@ async fn check_successor(
 async fn verify_handover(
     service: &ControlService,
     state: &ClusterState,
-    site: OtherSite,
+    site: SourceSite,
 ) -> Result<(), Status> {
     let incomplete = |why: String| {
         conflict(
@@ -196,7 +196,7 @@ async fn verify_handover(
     let others = service.server.probe_site(site).await;
     if state
         .system_id
-        .is_some_and(|system| handover::has_primary(system, &others))
+        .is_some_and(|system| site_handover::has_primary(system, &others))
     {
         return Ok(());
     }
@@ -215,7 +215,7 @@ async fn verify_handover(
     };
     match state.system_id.zip(former_primary()) {
         Some((system, end)) => {
-            handover::has_received(system, end, &others).map_err(|why| incomplete(why.to_string()))
+            site_handover::has_received(system, end, &others).map_err(|why| incomplete(why.to_string()))
         }
         None => Err(incomplete(
             "the former primary has not restarted as a standby".to_owned(),
@@ -223,7 +223,7 @@ async fn verify_handover(
     }
 }
 
-fn streams(standby: &StandbyView) -> bool {
+fn is_streaming(standby: &StandbyView) -> bool {
     standby
         .receiver
         .as_ref()
@@ -231,7 +231,7 @@ fn streams(standby: &StandbyView) -> bool {
 }
 
 /// The standby that receives from the other site.
-fn lead<'a>(state: &ClusterState, view: &'a ClusterView) -> Option<&'a StandbyView> {
+fn receiving_standby<'a>(state: &ClusterState, view: &'a ClusterView) -> Option<&'a StandbyView> {
     let (_, report) = view.reports.get(&state.creator?)?;
     match &report.pg.as_ref()?.server {
         Server::Standby(standby) => Some(standby),
@@ -241,16 +241,16 @@ fn lead<'a>(state: &ClusterState, view: &'a ClusterView) -> Option<&'a StandbyVi
 
 pub(super) fn describe(state: &ClusterState, view: &ClusterView) -> Option<wire::Site> {
     let following = state.following.as_ref()?;
-    let lead = lead(state, view);
+    let receiving_standby = receiving_standby(state, view);
     Some(wire::Site {
         follows: following.site.to_string(),
         phase: following.phase.name().to_owned(),
         lead: state.creator.map(|node| state.name_of(node)).unwrap_or_default(),
-        streams: lead.is_some_and(streams),
-        lsn: lead
+        streams: receiving_standby.is_some_and(is_streaming),
+        lsn: receiving_standby
             .map(|standby| standby.position.lsn.to_string())
             .unwrap_or_default(),
-        replay_age_ms: lead.and_then(|standby| standby.replay_age_ms),
+        replay_age_ms: receiving_standby.and_then(|standby| standby.replay_age_ms),
         ..Default::default()
     })
 }

@@ -37,7 +37,7 @@ pub(super) fn visible_index(consensus: &dyn Consensus, overview: &dyn Overview) 
 pub(super) async fn wait_until_settled(consensus: &dyn Consensus, overview: &dyn Overview) {
     poll(VISIBLE_TIMEOUT, || {
         let state = consensus.state();
-        !state.voters.unsettled() || !super::admit::lease_is_held(&state, overview)
+        !state.voters.has_old_sets() || !super::validate_request::lease_is_held(&state, overview)
     })
     .await;
 }

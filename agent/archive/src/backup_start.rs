@@ -1,36 +1,36 @@
 //! Starts a base backup: decides which stored blocks it builds on, and asks the server for its archive.
 
-use super::backups::{Job, now_ms};
-use super::increments::{self, Extent};
+use super::backups::{BackupJob, now_ms};
+use super::incremental::{self, BackupScope};
 use agent_ports::{ArchiveStream, SourceFacts};
-use repository::{BackupFacts, BackupWriter, Catalogue, Error, Interrupted, Line, Repository, Reuse};
+use repository::{BackupIdentity, BackupWriter, BackupMetadata, Error, InterruptedBackup, IncarnationKey, Repository, BlockReuse};
 use std::sync::PoisonError;
 
-pub(super) struct Started {
+pub(super) struct StartedBackup {
     pub writer: BackupWriter,
     pub stream: Box<dyn ArchiveStream>,
 }
 
-impl Job {
+impl BackupJob {
     /// `previous` has the parts of an earlier attempt of this job.
     pub(super) async fn start(
         &self,
         repositories: &[Repository],
-        line: &Line,
+        incarnation: &IncarnationKey,
         mut source: SourceFacts,
         max_rate_kb: Option<u32>,
-        previous: Option<Interrupted>,
-    ) -> Result<Started, String> {
+        previous: Option<InterruptedBackup>,
+    ) -> Result<StartedBackup, String> {
         let config = &self.archive.config;
         let mut chain = self
-            .chain(repositories, line)
+            .parent_chain(repositories, incarnation)
             .await
             .map_err(|error| error.to_string())?;
         let interrupted = match previous {
             Some(previous) => Some(previous),
-            None => self.interrupted(repositories, line).await,
+            None => self.find_resumable(repositories, incarnation).await,
         };
-        let follows = |source: &SourceFacts, chain: &[Catalogue]| {
+        let follows = |source: &SourceFacts, chain: &[BackupMetadata]| {
             let mut foreign = chain.iter().filter(|entry| entry.node != config.node);
             !source.standby || foreign.all(|entry| entry.stop <= source.min_recovery)
         };
@@ -41,18 +41,18 @@ impl Job {
             source = self.archive.source.facts().await?;
         }
 
-        if !chain.is_empty() && !(self.archive.sight)().packs_backups {
-            self.is_full_because("not all agents are upgraded yet".to_owned());
+        if !chain.is_empty() && !(self.archive.view)().packs_backups {
+            self.fall_back_to_full("not all agents are upgraded yet".to_owned());
             chain.clear();
         }
         if chain.iter().any(|entry| entry.blocks.is_none()) {
-            self.is_full_because("the newest backup has no block index".to_owned());
+            self.fall_back_to_full("the newest backup has no block index".to_owned());
             chain.clear();
         }
 
-        let mut facts = BackupFacts {
+        let mut identity = BackupIdentity {
             id: interrupted.as_ref().map_or(&self.id, |it| &it.id).clone(),
-            line: line.clone(),
+            incarnation: incarnation.clone(),
             system_id: source.system_id,
             node: config.node.clone(),
             from_standby: source.standby,
@@ -61,66 +61,66 @@ impl Job {
             begun_ms: now_ms(),
             parent: chain.last().map(|parent| parent.id.clone()),
         };
-        let full = Reuse {
+        let full = BlockReuse {
             checksums: Some(source.checksums),
-            scratch: config.data_dir.clone(),
-            ..Reuse::default()
+            temp_dir: config.data_dir.clone(),
+            ..BlockReuse::default()
         };
-        let reuse = Reuse {
+        let reuse = BlockReuse {
             follows_chain: follows(&source, &chain),
             chain,
             interrupted,
             ..full.clone()
         };
-        let writer = match BackupWriter::reusing(repositories, facts.clone(), reuse).await {
+        let writer = match BackupWriter::begin_with_reuse(repositories, identity.clone(), reuse).await {
             Err(error @ (Error::Damaged { .. } | Error::Missing { .. })) => {
-                self.is_full_because(format!("could not read an earlier backup: {error}"));
-                (facts.id, facts.parent) = (self.id.clone(), None);
-                self.note_resumed(None);
-                BackupWriter::reusing(repositories, facts, full).await
+                self.fall_back_to_full(format!("could not read an earlier backup: {error}"));
+                (identity.id, identity.parent) = (self.id.clone(), None);
+                self.set_resumed_id(None);
+                BackupWriter::begin_with_reuse(repositories, identity, full).await
             }
             writer => writer,
         };
         let writer = writer.map_err(|error| error.to_string())?;
         let stream = self.archive.source.stream(max_rate_kb).await?;
-        Ok(Started { writer, stream })
+        Ok(StartedBackup { writer, stream })
     }
 
     /// Returns the parent with its ancestors, oldest first. Empty for a full backup.
-    async fn chain(&self, repositories: &[Repository], line: &Line) -> Result<Vec<Catalogue>, Error> {
+    async fn parent_chain(&self, repositories: &[Repository], incarnation: &IncarnationKey) -> Result<Vec<BackupMetadata>, Error> {
         let found = match self.extent {
-            Extent::Full(None) => Ok(Vec::new()),
-            Extent::Full(Some(why)) => Err(why.to_owned()),
-            Extent::Changes { chain_max } => {
-                let timeline = (self.archive.sight)().timeline;
+            BackupScope::Full(None) => Ok(Vec::new()),
+            BackupScope::Full(Some(why)) => Err(why.to_owned()),
+            BackupScope::Incremental { chain_max } => {
+                let timeline = (self.archive.view)().timeline;
                 let history = self.archive.source.history_of(timeline);
-                increments::base(repositories, line, timeline, history, chain_max).await?
+                incremental::find_parent_chain(repositories, incarnation, timeline, history, chain_max).await?
             }
         };
         Ok(found.unwrap_or_else(|why| {
-            self.is_full_because(why);
+            self.fall_back_to_full(why);
             Vec::new()
         }))
     }
 
-    async fn interrupted(&self, repositories: &[Repository], line: &Line) -> Option<Interrupted> {
-        if !self.resume || !(self.archive.sight)().packs_backups {
+    async fn find_resumable(&self, repositories: &[Repository], incarnation: &IncarnationKey) -> Option<InterruptedBackup> {
+        if !self.resume || !(self.archive.view)().packs_backups {
             return None;
         }
-        let found = repository::interrupted(repositories, line, now_ms()).await;
+        let found = repository::find_interrupted(repositories, incarnation, now_ms()).await;
         let found =
             found.inspect_err(|error| tracing::warn!(%error, "could not search for an interrupted backup"));
         let found = found.ok()??;
         // Announce the ID before asking the peers, so that of two nodes at least one sees the other.
-        self.note_resumed(Some(found.id.clone()));
+        self.set_resumed_id(Some(found.id.clone()));
         if self
             .archive
             .fetcher
             .peers
-            .is_writing(&(self.archive.sight)(), &found.id)
+            .is_writing(&(self.archive.view)(), &found.id)
             .await
         {
-            self.note_resumed(None);
+            self.set_resumed_id(None);
             return None;
         }
         tracing::info!(
@@ -131,7 +131,7 @@ impl Job {
         Some(found)
     }
 
-    fn note_resumed(&self, id: Option<String>) {
+    fn set_resumed_id(&self, id: Option<String>) {
         *self
             .archive
             .backups
@@ -146,7 +146,7 @@ impl Job {
         if let Err(error) = self.switch_wal(true).await {
             tracing::warn!(error, "could not run a checkpoint on the primary");
         }
-        tokio::time::sleep(increments::REPLAY).await;
+        tokio::time::sleep(incremental::CHECKPOINT_REPLAY_DELAY).await;
         self.archive.source.checkpoint().await
     }
 }

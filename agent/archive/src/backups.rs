@@ -1,43 +1,43 @@
 //! Runs base backups, one at a time, and reports their progress.
 
 use super::Archive;
-use super::awaited_wal::{self, Awaited};
-use super::backup_start::Started;
+use super::backup_wal_wait::{self, BackupWalStatus};
+use super::backup_start::StartedBackup;
 use super::damaged_pages;
-use super::increments::{self, Extent};
-use agent_core::cluster::{DutyKind, ProcedureKind, WorkUnit};
+use super::incremental::{self, BackupScope};
+use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
 use agent_core::units::Size;
 use agent_ports::SourceFacts;
 use agent_ports::wall_time::stamp;
 use futures::future::BoxFuture;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
-use repository::{Catalogue, ControlCheck, Line, Repository, take_up};
+use repository::{BackupMetadata, ControlCheck, IncarnationKey, Repository, finish_backup};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
 
 /// How often progress is reported.
-const TELL: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// A finished backup is reported as incomplete if archiving gets no closer to its end for this long.
-const WAL_STALL: Duration = Duration::from_secs(300);
+const WAL_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// After this long, a WAL switch is requested to close the segment that contains the backup's end.
 const SWITCH_AFTER: Duration = Duration::from_secs(1);
-const LOOK_SOONEST: Duration = Duration::from_millis(200);
+const MIN_POLL_DELAY: Duration = Duration::from_millis(200);
 /// Each poll lists the repository, so the interval grows by this step, up to the maximum.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-const LOOK_LONGEST: Duration = Duration::from_secs(10);
+const POLL_INTERVAL_STEP: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a backup waits for an unavailable object store.
-const OUTAGE: Duration = Duration::from_secs(900);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// How often the server is copied before an invalid control file fails the backup.
 const CONTROL_FILE_ATTEMPTS: u32 = 3;
 
 /// Tracks the running or most recent backup of this node.
 #[derive(Default)]
-pub(super) struct Desk {
+pub(super) struct BackupTracker {
     current: Mutex<Option<(String, watch::Receiver<BackupProgress>)>>,
     /// The ID that the running backup has taken over from an interrupted one.
     pub resumed: Mutex<Option<String>>,
@@ -48,7 +48,7 @@ pub(super) struct Busy {
     pub id: String,
 }
 
-impl Desk {
+impl BackupTracker {
     /// Returns the ID under which this node is writing a backup.
     pub(super) fn running(&self) -> Option<String> {
         let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
@@ -69,12 +69,12 @@ impl Desk {
         begin: impl FnOnce() -> watch::Receiver<BackupProgress>,
     ) -> Result<watch::Receiver<BackupProgress>, Busy> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, progress)) = current.as_ref() {
-            if known == id {
+        if let Some((current_id, progress)) = current.as_ref() {
+            if current_id == id {
                 return Ok(progress.clone());
             }
             if progress.borrow().outcome.is_none() && progress.has_changed().is_ok() {
-                return Err(Busy { id: known.clone() });
+                return Err(Busy { id: current_id.clone() });
             }
         }
         *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) = None;
@@ -85,50 +85,50 @@ impl Desk {
 }
 
 /// Checks with the cluster that this node's claim on the job is still valid.
-pub(super) type Seal = Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub(super) type ClaimCheck = Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// The parameters of a backup that runs as a scheduled job.
-pub(super) struct Claimed {
+pub(super) struct ScheduledBackup {
     /// The IDs of earlier attempts for the same due time. If one of them did finish, it is used instead.
-    pub earlier: Vec<String>,
-    pub extent: Extent,
-    pub seal: Seal,
+    pub earlier_attempts: Vec<String>,
+    pub extent: BackupScope,
+    pub check_claim: ClaimCheck,
     pub meters: agent_runner::Meters,
 }
 
 /// Takes a scheduled backup, and returns its ID and a description. Dropping the future cancels it.
-pub(super) async fn claimed(
+pub(super) async fn run_scheduled(
     archive: Arc<Archive>,
     id: String,
     max_rate_kb: Option<u32>,
-    claimed: Claimed,
+    scheduled: ScheduledBackup,
 ) -> Result<(String, String), String> {
-    let (tell, told) = watch::channel(BackupProgress {
+    let (progress_sender, receiver) = watch::channel(BackupProgress {
         phase: "copying".to_owned(),
         ..BackupProgress::default()
     });
     archive
         .backups
-        .join_or_begin(&id, || told)
+        .join_or_begin(&id, || receiver)
         .map_err(|Busy { id }| format!("backup \"{id}\" is already running on this node"))?;
-    let job = Job {
+    let job = BackupJob {
         archive,
         id,
-        tell,
+        progress_sender,
         begun: Instant::now(),
-        extent: claimed.extent.clone(),
-        full_because: OnceLock::new(),
+        extent: scheduled.extent.clone(),
+        full_reason: OnceLock::new(),
         warnings: OnceLock::new(),
-        claimed: Some(claimed),
+        scheduled: Some(scheduled),
         resume: true,
     };
     let outcome = job.run(max_rate_kb).await;
-    let said = match &outcome {
+    let summary = match &outcome {
         Ok(entry) => Ok((
             entry.id.clone(),
             format!(
                 "{}{} ({} stored), {} to {} on timeline {}",
-                job.sort(entry),
+                job.describe_kind(entry),
                 Size(entry.bytes),
                 Size(entry.stored_bytes),
                 entry.start,
@@ -138,8 +138,8 @@ pub(super) async fn claimed(
         )),
         Err(error) => Err(error.clone()),
     };
-    job.end(outcome);
-    said
+    job.report_outcome(outcome);
+    summary
 }
 
 /// Starts a manual backup in the background, and returns its progress channel.
@@ -150,123 +150,123 @@ pub(super) fn begin(
     incremental: bool,
     resume: bool,
 ) -> watch::Receiver<BackupProgress> {
-    let (tell, told) = watch::channel(BackupProgress {
+    let (progress_sender, receiver) = watch::channel(BackupProgress {
         phase: "copying".to_owned(),
         ..BackupProgress::default()
     });
     let (archive, id) = (Arc::clone(archive), id.to_owned());
     let Some(runtime) = archive.runtime.handle().cloned() else {
-        return told;
+        return receiver;
     };
     runtime.spawn(async move {
-        let job = Job {
+        let job = BackupJob {
             archive,
             id,
-            tell,
+            progress_sender,
             begun: Instant::now(),
             extent: match incremental {
-                true => Extent::Changes {
+                true => BackupScope::Incremental {
                     chain_max: usize::MAX,
                 },
-                false => Extent::Full(None),
+                false => BackupScope::Full(None),
             },
-            full_because: OnceLock::new(),
+            full_reason: OnceLock::new(),
             warnings: OnceLock::new(),
-            claimed: None,
+            scheduled: None,
             resume,
         };
         let outcome = job.run(max_rate_kb).await;
-        job.end(outcome);
+        job.report_outcome(outcome);
     });
-    told
+    receiver
 }
 
-pub(super) struct Job {
+pub(super) struct BackupJob {
     pub archive: Arc<Archive>,
     pub id: String,
-    tell: watch::Sender<BackupProgress>,
+    progress_sender: watch::Sender<BackupProgress>,
     begun: Instant,
-    pub extent: Extent,
+    pub extent: BackupScope,
     /// The reason for taking a full backup when an incremental one was expected.
-    full_because: OnceLock<String>,
+    full_reason: OnceLock<String>,
     warnings: OnceLock<Vec<String>>,
     /// `None` for a manual backup.
-    claimed: Option<Claimed>,
+    scheduled: Option<ScheduledBackup>,
     /// Whether an interrupted backup may be resumed.
     pub resume: bool,
 }
 
-impl Job {
-    fn tell(&self, change: impl FnOnce(&mut BackupProgress)) {
-        self.tell.send_modify(|progress| {
+impl BackupJob {
+    fn update_progress(&self, change: impl FnOnce(&mut BackupProgress)) {
+        self.progress_sender.send_modify(|progress| {
             progress.elapsed_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
             change(progress);
         });
     }
 
-    async fn run(&self, max_rate_kb: Option<u32>) -> Result<Catalogue, String> {
+    async fn run(&self, max_rate_kb: Option<u32>) -> Result<BackupMetadata, String> {
         let facts = self.archive.source.facts().await?;
-        let line = Line::new(&self.archive.config.cluster, facts.system_id);
+        let incarnation = IncarnationKey::new(&self.archive.config.cluster, facts.system_id);
         let repositories = self
             .archive
-            .doors
-            .plain(&line)
+            .repository_set
+            .open_all(&incarnation)
             .await
             .map_err(|error| error.to_string())?;
-        let entry = match self.finished_before(&repositories, &line).await? {
+        let entry = match self.finish_earlier_attempt(&repositories, &incarnation).await? {
             Some(entry) => entry,
             None => {
                 tracing::info!(backup = self.id, standby = facts.standby, "starting base backup");
-                self.copy(&repositories, &line, facts, max_rate_kb).await?
+                self.copy(&repositories, &incarnation, facts, max_rate_kb).await?
             }
         };
-        self.tell(|progress| "waiting-for-wal".clone_into(&mut progress.phase));
-        self.wait_for_wal(&repositories, &line, &entry).await?;
+        self.update_progress(|progress| "waiting-for-wal".clone_into(&mut progress.phase));
+        self.wait_for_wal(&repositories, &incarnation, &entry).await?;
         Ok(entry)
     }
 
     /// Returns the backup of an earlier attempt whose node failed after finishing it in at least one repository.
-    async fn finished_before(
+    async fn finish_earlier_attempt(
         &self,
         repositories: &[Repository],
-        line: &Line,
-    ) -> Result<Option<Catalogue>, String> {
-        let earlier = self.claimed.as_ref().map(|claimed| claimed.earlier.clone());
-        let mut earlier = earlier.unwrap_or_default();
-        while !earlier.is_empty() {
-            let found = take_up(repositories, line, &earlier)
+        incarnation: &IncarnationKey,
+    ) -> Result<Option<BackupMetadata>, String> {
+        let earlier_attempts = self.scheduled.as_ref().map(|claimed| claimed.earlier_attempts.clone());
+        let mut earlier_attempts = earlier_attempts.unwrap_or_default();
+        while !earlier_attempts.is_empty() {
+            let found = finish_backup(repositories, incarnation, &earlier_attempts)
                 .await
                 .map_err(|error| error.to_string())?;
             let Some(entry) = found else { break };
-            match self.look(repositories, line, &entry).await? {
-                Awaited::Never(why) => {
+            match self.check_wal(repositories, incarnation, &entry).await? {
+                BackupWalStatus::Lost(why) => {
                     tracing::info!(
                         backup = entry.id,
                         why,
                         "cannot resume the previous backup attempt"
                     );
-                    earlier.retain(|id| *id != entry.id);
+                    earlier_attempts.retain(|id| *id != entry.id);
                 }
-                Awaited::There | Awaited::Missing { .. } => return Ok(Some(entry)),
+                BackupWalStatus::Archived | BackupWalStatus::Missing { .. } => return Ok(Some(entry)),
             }
         }
         Ok(None)
     }
 
-    async fn look(
+    async fn check_wal(
         &self,
         repositories: &[Repository],
-        line: &Line,
-        entry: &Catalogue,
-    ) -> Result<Awaited, String> {
+        incarnation: &IncarnationKey,
+        entry: &BackupMetadata,
+    ) -> Result<BackupWalStatus, String> {
         let begun = Instant::now();
         loop {
-            let sight = (self.archive.sight)();
-            match awaited_wal::look(repositories, line, entry, &sight, stamp()).await {
-                Err(error) if error.is_outage() && begun.elapsed() < OUTAGE => {
-                    tokio::time::sleep(LOOK_LONGEST).await
+            let view = (self.archive.view)();
+            match backup_wal_wait::check_wal(repositories, incarnation, entry, &view, stamp()).await {
+                Err(error) if error.is_outage() && begun.elapsed() < OUTAGE_TIMEOUT => {
+                    tokio::time::sleep(MAX_POLL_INTERVAL).await
                 }
-                looked => return looked.map_err(|error| error.to_string()),
+                result => return result.map_err(|error| error.to_string()),
             }
         }
     }
@@ -274,39 +274,39 @@ impl Job {
     async fn copy(
         &self,
         repositories: &[Repository],
-        line: &Line,
+        incarnation: &IncarnationKey,
         facts: SourceFacts,
         max_rate_kb: Option<u32>,
-    ) -> Result<Catalogue, String> {
+    ) -> Result<BackupMetadata, String> {
         let (mut previous, mut attempt) = (None, 1);
         let (mut writer, mut stream) = loop {
-            let Started {
+            let StartedBackup {
                 mut writer,
                 mut stream,
             } = self
-                .start(repositories, line, facts, max_rate_kb, previous)
+                .start(repositories, incarnation, facts, max_rate_kb, previous)
                 .await?;
-            writer.tolerate_outages(OUTAGE);
-            let (mut told, mut received) = (Instant::now(), 0);
+            writer.tolerate_outages(OUTAGE_TIMEOUT);
+            let (mut last_report, mut received) = (Instant::now(), 0);
             while let Some(piece) = stream.next().await? {
                 received += piece.len() as u64;
                 if let Err(error) = writer.write(&piece).await {
                     return Err(error.to_string());
                 }
-                if told.elapsed() >= TELL {
-                    told = Instant::now();
+                if last_report.elapsed() >= PROGRESS_INTERVAL {
+                    last_report = Instant::now();
                     let done = writer.progress();
-                    if let Some(claimed) = &self.claimed {
-                        let kind = ProcedureKind::Job(DutyKind::Backup);
+                    if let Some(claimed) = &self.scheduled {
+                        let kind = ProcedureKind::Job(JobKind::Backup);
                         claimed.meters.update(kind, WorkUnit::Bytes, received, None);
                     }
-                    self.tell(|progress| {
+                    self.update_progress(|progress| {
                         progress.bytes = done.bytes;
                         progress.stored_bytes = done.stored_bytes;
                     });
                 }
             }
-            let can_repeat = attempt < CONTROL_FILE_ATTEMPTS && (self.archive.sight)().packs_backups;
+            let can_repeat = attempt < CONTROL_FILE_ATTEMPTS && (self.archive.view)().packs_backups;
             match writer.check_control_file() {
                 ControlCheck::Valid => break (writer, stream),
                 ControlCheck::Torn if can_repeat => tracing::warn!(
@@ -336,27 +336,27 @@ impl Job {
             writer.mark_damaged();
         }
         self.warnings.get_or_init(|| warnings);
-        if let Some(claimed) = &self.claimed {
-            (claimed.seal)().await?;
+        if let Some(claimed) = &self.scheduled {
+            (claimed.check_claim)().await?;
         }
         let entry = writer.finish(now_ms()).await.map_err(|error| error.to_string())?;
-        self.tell(|progress| {
+        self.update_progress(|progress| {
             progress.bytes = entry.bytes;
             progress.stored_bytes = entry.stored_bytes;
         });
         Ok(entry)
     }
 
-    pub(super) fn is_full_because(&self, why: String) {
+    pub(super) fn fall_back_to_full(&self, why: String) {
         tracing::info!(backup = self.id, why, "taking a full backup");
-        self.tell(|progress| progress.message = format!("full backup: {why}"));
+        self.update_progress(|progress| progress.message = format!("full backup: {why}"));
         // Keep the first reason.
-        let _ = self.full_because.set(why);
+        let _ = self.full_reason.set(why);
     }
 
     /// Describes the kind of backup for the event text. Empty for a regular full backup.
-    fn sort(&self, entry: &Catalogue) -> String {
-        match (&entry.parent, self.full_because.get()) {
+    fn describe_kind(&self, entry: &BackupMetadata) -> String {
+        match (&entry.parent, self.full_reason.get()) {
             (Some(parent), _) => format!("incremental backup based on {parent}, "),
             (None, Some(why)) => format!("full backup ({why}), "),
             (None, None) => String::new(),
@@ -367,36 +367,36 @@ impl Job {
     async fn wait_for_wal(
         &self,
         repositories: &[Repository],
-        line: &Line,
-        entry: &Catalogue,
+        incarnation: &IncarnationKey,
+        entry: &BackupMetadata,
     ) -> Result<(), String> {
         let begun = Instant::now();
-        let (mut seen, mut advanced) = (None, begun);
+        let (mut last_stored, mut last_advance) = (None, begun);
         let mut switched = false;
-        let mut pause = LOOK_AGAIN;
+        let mut pause = POLL_INTERVAL_STEP;
         let mut archived = self.archive.pusher.archived();
         let mut count = *archived.borrow();
         loop {
             // Archiving an earlier backlog also counts as progress, although those segments are not listed.
             if *archived.borrow() != count {
-                advanced = Instant::now();
+                last_advance = Instant::now();
             }
             count = *archived.borrow_and_update();
-            let (repository, hole) = match self.look(repositories, line, entry).await? {
-                Awaited::There => return Ok(()),
-                Awaited::Missing {
+            let (repository, gap) = match self.check_wal(repositories, incarnation, entry).await? {
+                BackupWalStatus::Archived => return Ok(()),
+                BackupWalStatus::Missing {
                     repository,
-                    hole,
+                    gap,
                     stored,
                 } => {
-                    if seen.replace(stored) != Some(stored) {
-                        advanced = Instant::now();
+                    if last_stored.replace(stored) != Some(stored) {
+                        last_advance = Instant::now();
                     }
-                    (repository, hole)
+                    (repository, gap)
                 }
                 // Fail now, so that this backup does not delay the next one.
-                Awaited::Never(why) => {
-                    let next = match self.claimed {
+                BackupWalStatus::Lost(why) => {
+                    let next = match self.scheduled {
                         Some(_) => "a new backup will be taken automatically",
                         None => "take a new backup",
                     };
@@ -407,12 +407,12 @@ impl Job {
                 }
             };
             // A scheduled backup keeps waiting, because another attempt would copy everything again.
-            if advanced.elapsed() >= WAL_STALL && self.claimed.is_none() {
+            if last_advance.elapsed() >= WAL_STALL_TIMEOUT && self.scheduled.is_none() {
                 return Err(format!(
                     "backup data is stored, but required WAL segments {} to {} are not archived in \
                      repository \"{repository}\". The backup becomes complete when they are archived. See \
                      \"pgctl wal status\".",
-                    hole.first, hole.last
+                    gap.first, gap.last
                 ));
             }
             if !switched && begun.elapsed() >= SWITCH_AFTER {
@@ -424,51 +424,51 @@ impl Job {
                     );
                 }
             }
-            self.tell(|progress| {
-                progress.message = format!("{} to {} in {repository}", hole.first, hole.last)
+            self.update_progress(|progress| {
+                progress.message = format!("{} to {} in {repository}", gap.first, gap.last)
             });
             // Each poll lists the repository, so poll early only when this node has archived a file.
-            tokio::time::sleep(LOOK_SOONEST).await;
-            let told = tokio::time::timeout(pause, archived.changed()).await;
-            if matches!(told, Ok(Err(_))) {
+            tokio::time::sleep(MIN_POLL_DELAY).await;
+            let notified = tokio::time::timeout(pause, archived.changed()).await;
+            if matches!(notified, Ok(Err(_))) {
                 tokio::time::sleep(pause).await;
             }
-            pause = (pause + LOOK_AGAIN).min(LOOK_LONGEST);
+            pause = (pause + POLL_INTERVAL_STEP).min(MAX_POLL_INTERVAL);
         }
     }
 
     /// Asks the primary to switch to a new WAL segment, optionally after a checkpoint.
     pub(super) async fn switch_wal(&self, checkpoint: bool) -> Result<(), String> {
-        let sight = (self.archive.sight)();
-        if sight.holds {
+        let view = (self.archive.view)();
+        if view.is_holder {
             if checkpoint {
                 self.archive.source.checkpoint().await?;
             }
             self.archive.source.switch_wal().await?;
             return Ok(());
         }
-        let holder = sight.holder.ok_or("there is no primary")?;
+        let holder = view.holder.ok_or("there is no primary")?;
         let endpoint =
             Endpoint::from_shared(format!("http://{holder}")).map_err(|error| error.to_string())?;
         let endpoint = endpoint
             .connect_timeout(Duration::from_secs(2))
             .http2_keep_alive_interval(Duration::from_secs(10))
             .timeout(if checkpoint {
-                increments::CHECKPOINT_WITHIN
+                incremental::CHECKPOINT_TIMEOUT
             } else {
                 Duration::from_secs(5)
             });
         let connected = self.archive.config.connector.connect(&endpoint).await;
         let channel = connected.map_err(|error| format!("{holder}: {error}"))?;
-        let asked = ArchiveClient::new(channel)
+        let reply = ArchiveClient::new(channel)
             .switch_wal(SwitchWalRequest { checkpoint })
             .await;
-        asked.map(|_| ()).map_err(|status| status.message().to_owned())
+        reply.map(|_| ()).map_err(|status| status.message().to_owned())
     }
 
-    fn end(&self, outcome: Result<Catalogue, String>) {
+    fn report_outcome(&self, outcome: Result<BackupMetadata, String>) {
         let node = self.archive.config.node.clone();
-        self.tell(|progress| match outcome {
+        self.update_progress(|progress| match outcome {
             Ok(entry) => {
                 tracing::info!(
                     backup = entry.id,

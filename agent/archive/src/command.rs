@@ -16,20 +16,20 @@ pub fn socket_path(socket_dir: &Path, port: u16) -> PathBuf {
 /// Fails if it is missing, because no WAL could be archived.
 pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
     let helper = installed_program("pgctl-wal", "WAL archiving")?;
-    let asks = |what: &str| format!("{} {} {what}", quoted(&helper), quoted(socket));
+    let command = |arguments: &str| format!("{} {} {arguments}", quoted(&helper), quoted(socket));
     Ok(WalCommands {
-        push: asks("push %p"),
-        follow: asks("get-or-stream %f %p"),
-        exact: asks("get %f %p"),
-        recover: asks("get-or-wait %f %p"),
+        push: command("push %p"),
+        follow: command("get-or-stream %f %p"),
+        exact: command("get %f %p"),
+        recover: command("get-or-wait %f %p"),
     })
 }
 
 /// The path of a program that is installed with the agent.
 pub(super) fn installed_program(name: &str, purpose: &str) -> Result<PathBuf, String> {
-    let own =
+    let agent_path =
         std::env::current_exe().map_err(|error| format!("could not locate the agent executable: {error}"))?;
-    let program = own.with_file_name(name);
+    let program = agent_path.with_file_name(name);
     if !program.is_file() {
         return Err(format!(
             "executable \"{}\" is required for {purpose} but does not exist; install it in the same \
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_mean_themselves_to_the_shell_and_to_the_server() {
+    fn quotes_paths_for_shell_and_server() {
         assert_eq!(quoted(Path::new("/opt/a b")), "'/opt/a b'");
         assert_eq!(quoted(Path::new("/o'brien/%p")), r"'/o'\''brien/%%p'");
     }

@@ -3,26 +3,26 @@
 use super::Archive;
 use super::discarded_wal::propose;
 use agent_core::cluster::Command;
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use agent_ports::Consensus;
-use repository::{Error, Stored, WalName};
+use repository::{Error, PutOutcome, WalName};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The minimum interval between reports of damage and repairs to the cluster.
-const TELL: Duration = Duration::from_secs(10);
+const EVENT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Archiving counters and the most recent events.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Tally {
+pub(super) struct ArchiveCounters {
     pub archived: u64,
-    pub already_there: u64,
+    pub already_archived: u64,
     pub failed: u64,
     pub quarantined: u64,
     /// Damaged WAL segments, and backups with damaged pages.
     pub damaged: u64,
-    pub given_up: u64,
+    pub discarded: u64,
     /// The kinds and texts of events that are not recorded yet.
     pub events: Vec<(&'static str, String)>,
     /// The file name, and the Unix time in milliseconds.
@@ -32,27 +32,27 @@ pub(super) struct Tally {
     pub blocked_by: Option<String>,
 }
 
-impl Tally {
-    pub(super) fn archived(&mut self, name: WalName, stored: Stored, now_ms: u64) {
+impl ArchiveCounters {
+    pub(super) fn record_archived(&mut self, name: WalName, stored: PutOutcome, now_ms: u64) {
         self.archived += 1;
-        self.already_there += u64::from(matches!(stored, Stored::Already | Stored::Superseded(_)));
+        self.already_archived += u64::from(matches!(stored, PutOutcome::AlreadyStored | PutOutcome::Superseded(_)));
         self.last_archived = Some((name.to_string(), now_ms));
     }
 
-    pub(super) fn gave_up(&mut self, error: &PushError, now_ms: u64) {
-        self.given_up += 1;
+    pub(super) fn record_discarded(&mut self, error: &PushError, now_ms: u64) {
+        self.discarded += 1;
         self.last_error = Some((format!("WAL segment discarded: {error}"), now_ms));
     }
 
-    pub(super) fn failed(&mut self, error: &PushError, now_ms: u64) {
+    pub(super) fn record_failure(&mut self, error: &PushError, now_ms: u64) {
         self.failed += 1;
-        self.quarantined += u64::from(matches!(error, PushError::Repository(Error::Different { .. })));
+        self.quarantined += u64::from(matches!(error, PushError::Repository(Error::Conflict { .. })));
         self.last_error = Some((error.to_string(), now_ms));
     }
 }
 
 /// Records damage and repairs as cluster events, until the archive is dropped.
-pub(super) async fn tell_of_mending(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
+pub(super) async fn publish_events(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
     loop {
         let Some(archive) = archive.upgrade() else { return };
         let mut by_kind: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -62,7 +62,7 @@ pub(super) async fn tell_of_mending(archive: Weak<Archive>, consensus: Arc<dyn C
         for (kind, texts) in by_kind {
             let text = match texts.as_slice() {
                 [first, more @ ..] if !more.is_empty() => format!("{first} (and {} more)", more.len()),
-                one => one.concat(),
+                single => single.concat(),
             };
             let note = |at| Command::Note {
                 kind: kind.to_owned(),
@@ -74,7 +74,7 @@ pub(super) async fn tell_of_mending(archive: Weak<Archive>, consensus: Arc<dyn C
             }
         }
         drop(archive);
-        tokio::time::sleep(TELL).await;
+        tokio::time::sleep(EVENT_INTERVAL).await;
     }
 }
 
@@ -89,21 +89,21 @@ pub(super) enum PushError {
     #[error("{0}, and not every repository has an intact copy; {REMEDY}")]
     Rejected(String),
     #[error("invalid WAL file name \"{0}\"; {REMEDY}")]
-    Name(String),
+    InvalidName(String),
     #[error("could not read WAL file \"{name}\": {error}; {REMEDY}")]
     Read { name: String, error: std::io::Error },
     #[error("cannot archive WAL file \"{name}\" yet: a later timeline is reserved but has not started")]
-    NotKnownYet { name: String },
+    TimelinePending { name: String },
     #[error("data directory of this node is not readable yet")]
     NoIdentity,
     #[error("the agent has not loaded its cluster ID yet")]
     NoClusterId,
     #[error("archiving of WAL file \"{name}\" timed out during server shutdown; the file is kept")]
     ShuttingDown { name: String },
-    #[error("WAL archiving timed out after {}", Span(*.0))]
-    Late(Duration),
+    #[error("WAL archiving timed out after {}", HumanDuration(*.0))]
+    Timeout(Duration),
     #[error("WAL archiving was interrupted")]
-    GivenUp,
+    Interrupted,
 }
 
 impl PushError {
@@ -111,8 +111,8 @@ impl PushError {
     pub(super) fn is_about_file(&self) -> bool {
         match self {
             PushError::Rejected(_)
-            | PushError::Name(_)
-            | PushError::Repository(Error::Different { .. } | Error::Damaged { .. }) => true,
+            | PushError::InvalidName(_)
+            | PushError::Repository(Error::Conflict { .. } | Error::Damaged { .. }) => true,
             // PostgreSQL removes the status file of a segment that no longer exists.
             PushError::Read { error, .. } => error.kind() != std::io::ErrorKind::NotFound,
             _ => false,
@@ -120,11 +120,11 @@ impl PushError {
     }
 
     /// Returns the repository that currently rejects all writes, if that is the cause.
-    pub(super) fn broken_repository(&self) -> Option<&str> {
+    pub(super) fn failing_repository(&self) -> Option<&str> {
         match self {
             // These errors concern only one file.
             PushError::Repository(
-                Error::Different { .. } | Error::Refused { .. } | Error::Damaged { .. },
+                Error::Conflict { .. } | Error::Refused { .. } | Error::Damaged { .. },
             ) => None,
             PushError::Repository(error) => error.repository(),
             _ => None,

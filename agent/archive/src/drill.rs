@@ -1,18 +1,18 @@
 //! Restore drills. A drill restores a backup into a temporary directory, recovers it, checks it and deletes it. The
 //! result is stored in the repository.
 
-use super::drill_choice::{Which, choose, in_turn};
-use super::in_place::free_bytes;
-use super::scratch::{self, PORT, Scratch};
-use super::scratch_server::{Server, recovered};
+use super::drill_target::{DrillTarget, choose, rotate_after};
+use super::restore_in_place::free_bytes;
+use super::temp_server::{self, PORT, TempServer};
+use super::temp_server_client::{TempServerClient, wait_for_recovery};
 use super::{Archive, command};
-use agent_core::cluster::{ClusterState, Drilled, DutyKind};
+use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
 use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
-use agent_core::units::{Size, Span};
+use agent_core::units::{Size, HumanDuration};
 use agent_ports::wall_time::stamp;
 use repository::{
-    Line, RecoverySetup, Repository, Target, backups, chain, inventory, restore_into, show_time, sizes,
+    IncarnationKey, RecoverySetup, Repository, RecoveryTarget, backups, chain, inventory, restore_into, show_time, restored_sizes,
 };
 use serde::Serialize;
 use std::path::Path;
@@ -21,14 +21,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 
 /// The space that must remain free on the volume.
-const SPARE: u64 = 1 << 30;
+const RESERVED_BYTES: u64 = 1 << 30;
 /// How long a drill waits for the previous one to finish and remove its files.
-const TURN_WITHIN: Duration = Duration::from_secs(60);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 const HBA_FILE: &str = "pgctl-drill-hba.conf";
 
 /// The result of a drill, which is the operator's proof that a backup can be restored.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(super) struct Evidence {
+pub(super) struct DrillResult {
     pub id: String,
     pub node: String,
     pub succeeded: bool,
@@ -67,89 +67,89 @@ pub(super) struct Evidence {
     pub warnings: Vec<String>,
 }
 
-/// Runs a scheduled drill on the first usable repository of `turn`: the newest backup to the end of the archive, then
+/// Runs a scheduled drill on the first usable repository of `rotation`: the newest backup to the end of the archive, then
 /// an older one to a random point. Returns a summary and the results.
-pub(super) async fn scheduled(
+pub(super) async fn run_scheduled(
     archive: &Arc<Archive>,
     id: &str,
-    turn: Vec<String>,
-) -> Result<(String, Vec<Drilled>), String> {
-    let newest = run(archive, id, Which::Newest, &turn, |_| ()).await.outcome()?;
+    rotation: Vec<String>,
+) -> Result<(String, Vec<DrilledBackup>), String> {
+    let newest = run(archive, id, DrillTarget::Newest, &rotation, |_| ()).await.into_result()?;
     // The disk may hold only one restore, so wait until the first is removed.
-    drop(archive.drilling.lock().await);
+    drop(archive.drill_lock.lock().await);
     let same = [newest.repository.clone()];
     let id = format!("{id}-older");
-    let older = run(archive, &id, Which::Older, &same, |_| ()).await.outcome()?;
-    let said = format!("{}; {}", newest.in_words(), older.in_words());
-    Ok((said, vec![newest.drilled(), older.drilled()]))
+    let older = run(archive, &id, DrillTarget::Older, &same, |_| ()).await.into_result()?;
+    let description = format!("{}; {}", newest.summary(), older.summary());
+    Ok((description, vec![newest.to_record(), older.to_record()]))
 }
 
 /// Returns the repositories, starting after that of the last successful drill. A failing repository stays first, so
 /// that successes of the others do not hide it.
-pub(super) fn turn(archive: &Archive, state: &ClusterState) -> Vec<String> {
-    let last = state.duties.last_done.get(&DutyKind::Drill);
+pub(super) fn repository_rotation(archive: &Archive, state: &ClusterState) -> Vec<String> {
+    let last = state.duties.last_done.get(&JobKind::Drill);
     let last = last.and_then(|record| record.drilled.last());
     let names = archive.config.repositories.iter().map(|it| it.name.clone());
-    in_turn(names.collect(), last.map(|last| last.repository.as_str()))
+    rotate_after(names.collect(), last.map(|last| last.repository.as_str()))
 }
 
 /// Runs a drill on the first usable of these repositories. Any failure is part of the result.
 pub(super) async fn run(
     archive: &Arc<Archive>,
     id: &str,
-    which: Which,
+    which: DrillTarget,
     repositories: &[String],
-    tell: impl Fn(&str),
-) -> Evidence {
-    let mut evidence = Evidence {
+    on_phase: impl Fn(&str),
+) -> DrillResult {
+    let mut result = DrillResult {
         id: id.to_owned(),
         node: archive.config.node.clone(),
         which: which.name().to_owned(),
         began_unix_ms: stamp().0,
-        ..Evidence::default()
+        ..DrillResult::default()
     };
-    let waiting = Arc::clone(&archive.drilling).lock_owned();
-    let Ok(alone) = tokio::time::timeout(TURN_WITHIN, waiting).await else {
-        "another restore drill is running on this node".clone_into(&mut evidence.error);
-        return evidence;
+    let waiting = Arc::clone(&archive.drill_lock).lock_owned();
+    let Ok(lock) = tokio::time::timeout(LOCK_TIMEOUT, waiting).await else {
+        "another restore drill is running on this node".clone_into(&mut result.error);
+        return result;
     };
-    let mut kept_in = None;
-    let outcome = hold(
+    let mut result_target = None;
+    let outcome = execute(
         archive,
         which,
         repositories,
-        alone,
-        &mut evidence,
-        &mut kept_in,
-        tell,
+        lock,
+        &mut result,
+        &mut result_target,
+        on_phase,
     )
     .await;
-    evidence.succeeded = outcome.is_ok();
-    evidence.error = outcome.err().unwrap_or_default();
-    if let Some((repository, line)) = kept_in {
-        let kept = serde_json::to_vec_pretty(&evidence).map_err(|error| error.to_string());
-        let kept = match kept {
+    result.succeeded = outcome.is_ok();
+    result.error = outcome.err().unwrap_or_default();
+    if let Some((repository, incarnation)) = result_target {
+        let saved = serde_json::to_vec_pretty(&result).map_err(|error| error.to_string());
+        let saved = match saved {
             Ok(json) => repository
-                .keep_evidence(&line, id, json)
+                .put_drill_result(&incarnation, id, json)
                 .await
                 .map_err(|error| error.to_string()),
             Err(error) => Err(error),
         };
-        if let Err(error) = kept {
+        if let Err(error) = saved {
             tracing::warn!(error, "could not save the restore drill result in the repository");
         }
     }
     tracing::info!(
         drill = id,
-        succeeded = evidence.succeeded,
-        error = evidence.error,
+        succeeded = result.succeeded,
+        error = result.error,
         "restore drill finished"
     );
-    evidence
+    result
 }
 
-impl Evidence {
-    fn outcome(self) -> Result<Evidence, String> {
+impl DrillResult {
+    fn into_result(self) -> Result<DrillResult, String> {
         if self.succeeded {
             return Ok(self);
         }
@@ -161,13 +161,13 @@ impl Evidence {
             "" => String::new(),
             name => format!(" in {name}"),
         };
-        let Evidence { which, error, .. } = &self;
+        let DrillResult { which, error, .. } = &self;
         Err(format!("the {which} backup{backup}{repository}: {error}"))
     }
 
     /// Returns the summary that is stored in the cluster state.
-    pub(super) fn drilled(&self) -> Drilled {
-        Drilled {
+    pub(super) fn to_record(&self) -> DrilledBackup {
+        DrilledBackup {
             repository: self.repository.clone(),
             which: self.which.clone(),
             backup: self.backup.clone(),
@@ -175,7 +175,7 @@ impl Evidence {
         }
     }
 
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         let until = self.reached_unix_ms.and_then(|at| i64::try_from(at).ok());
         let until = until.map_or_else(String::new, |at| format!(" ({})", show_time(at)));
         format!(
@@ -184,8 +184,8 @@ impl Evidence {
             self.which,
             self.backup,
             self.repository,
-            Span(Duration::from_millis(self.restore_ms)),
-            Span(Duration::from_millis(self.recovery_ms)),
+            HumanDuration(Duration::from_millis(self.restore_ms)),
+            HumanDuration(Duration::from_millis(self.recovery_ms)),
             self.reached_lsn,
             self.timeline,
             self.verified,
@@ -198,48 +198,48 @@ impl Evidence {
     }
 }
 
-async fn hold(
+async fn execute(
     archive: &Arc<Archive>,
-    which: Which,
-    wanted: &[String],
-    alone: OwnedMutexGuard<()>,
-    evidence: &mut Evidence,
-    kept_in: &mut Option<(Repository, Line)>,
-    tell: impl Fn(&str),
+    which: DrillTarget,
+    candidates: &[String],
+    lock: OwnedMutexGuard<()>,
+    result: &mut DrillResult,
+    result_target: &mut Option<(Repository, IncarnationKey)>,
+    on_phase: impl Fn(&str),
 ) -> Result<(), String> {
-    let said = |error: repository::Error| error.to_string();
+    let to_message = |error: repository::Error| error.to_string();
     let (system_id, _) = archive
         .source
         .identity()
         .ok_or("this node has no data directory yet")?;
-    let line = Line::new(&archive.config.cluster, system_id);
-    let (usable, trouble) = archive.doors.usable(&line).await;
+    let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
+    let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
     let mut usable = usable.into_iter().map(|opened| opened.plain).collect::<Vec<_>>();
-    usable.retain(|repository| wanted.iter().any(|name| name == repository.name()));
-    usable.sort_by_key(|repository| wanted.iter().position(|name| name == repository.name()));
-    let repository = match (usable.into_iter().next(), trouble) {
+    usable.retain(|repository| candidates.iter().any(|name| name == repository.name()));
+    usable.sort_by_key(|repository| candidates.iter().position(|name| name == repository.name()));
+    let repository = match (usable.into_iter().next(), last_error) {
         (Some(repository), _) => repository,
         (None, Some(error)) => return Err(error.to_string()),
         (None, None) => return Err("no repository is available".to_owned()),
     };
-    repository.name().clone_into(&mut evidence.repository);
-    *kept_in = Some((repository.clone(), line.clone()));
-    let there = inventory(&repository, &line).await.map_err(said)?;
-    let entries = backups(&repository, &line).await.map_err(said)?;
-    let (plan, expected) = choose(&entries, &there, which, rand::random_range)?;
+    repository.name().clone_into(&mut result.repository);
+    *result_target = Some((repository.clone(), incarnation.clone()));
+    let archived = inventory(&repository, &incarnation).await.map_err(to_message)?;
+    let entries = backups(&repository, &incarnation).await.map_err(to_message)?;
+    let (plan, expected) = choose(&entries, &archived, which, rand::random_range)?;
     let entry = entries.iter().find(|entry| entry.id == plan.backup);
     let entry = entry.ok_or("the backup in the restore plan does not exist")?;
-    evidence.backup.clone_from(&entry.id);
-    evidence
+    result.backup.clone_from(&entry.id);
+    result
         .warnings
         .extend(repository::unreliable(&entries, &entry.id).map(|found| found.to_string()));
-    evidence.timeline = plan.timeline.0;
-    evidence.wal_segments = plan.segments;
-    evidence.expected_lsn = expected.to_string();
-    if let Target::Lsn(lsn) = &plan.target {
-        evidence.target_lsn = lsn.to_string();
+    result.timeline = plan.timeline.0;
+    result.wal_segments = plan.segments;
+    result.expected_lsn = expected.to_string();
+    if let RecoveryTarget::Lsn(lsn) = &plan.target {
+        result.target_lsn = lsn.to_string();
     }
-    let mut scratch = Scratch::make(&archive.config, archive.source.superuser(), alone)?;
+    let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), lock)?;
     let parts = chain(&entries, &entry.id).ok_or("a parent of the incremental backup is missing")?;
     let bytes = parts
         .iter()
@@ -249,75 +249,75 @@ async fn hold(
     let mut configs = archive.config.repositories.iter();
     let config = configs.find(|config| config.name == repository.name());
     let setup = RecoverySetup {
-        data: &scratch.data(),
+        data: &temp_server.data(),
         config: config.ok_or("the repository is no longer configured")?,
         repository: &repository,
-        line: &line,
-        inventory: &there,
+        incarnation: &incarnation,
+        inventory: &archived,
         plan: &plan,
         backup: entry,
         is_temporary: true,
     };
     let pgctl = command::installed_program("pgctl", "restore drills")?;
-    check_room(&setup, bytes)?;
-    let places = scratch.places(&sizes(&parts).1)?;
-    tell("restoring");
+    check_free_space(&setup, bytes)?;
+    let mappings = temp_server.tablespace_mappings(&restored_sizes(&parts).1)?;
+    on_phase("restoring");
     let begun = Instant::now();
-    let unpacked = restore_into(&repository, entry, &scratch.data(), &places, |_| (), |_| Ok(()))
+    let restored = restore_into(&repository, entry, &temp_server.data(), &mappings, |_| (), |_| Ok(()))
         .await
-        .map_err(said)?;
-    (evidence.files, evidence.bytes) = (unpacked.files, unpacked.bytes);
-    evidence.verified = verify(archive, &scratch.data()).await?;
-    evidence.restore_ms = ms(begun);
+        .map_err(to_message)?;
+    (result.files, result.bytes) = (restored.files, restored.bytes);
+    result.verified = verify(archive, &temp_server.data()).await?;
+    result.restore_ms = elapsed_ms(begun);
     // Only the server's account can reach the socket directory.
     os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
         .map_err(|error| format!("{HBA_FILE}: {error}"))?;
     setup
-        .configure(&pgctl, None, settings(&scratch, &plan.target))
-        .map_err(said)?;
-    tell("recovering");
+        .configure(&pgctl, None, settings(&temp_server, &plan.target))
+        .map_err(to_message)?;
+    on_phase("recovering");
     let begun = Instant::now();
-    setup.hand_over().await.map_err(said)?;
-    scratch.start(archive.source.as_ref())?;
-    let server = recovered(&mut scratch).await?;
-    evidence.recovery_ms = ms(begun);
-    tell("checking");
+    setup.hand_over().await.map_err(to_message)?;
+    temp_server.start(archive.source.as_ref())?;
+    let server = wait_for_recovery(&mut temp_server).await?;
+    result.recovery_ms = elapsed_ms(begun);
+    on_phase("checking");
     let begun = Instant::now();
     let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
-    evidence.reached_lsn.clone_from(&reached);
+    result.reached_lsn.clone_from(&reached);
     let lsn: Lsn = reached.parse().map_err(|_| format!("invalid LSN {reached:?}"))?;
     if lsn < expected {
         return Err(format!(
             "recovery ended at {lsn}, before the required LSN {expected}"
         ));
     }
-    check_epoch(archive, &server, lsn, evidence).await?;
-    find_newest_commit(&server, evidence).await?;
-    evidence.amcheck = amcheck(archive, &scratch).await?;
-    let query = (archive.sight)().drill_sql;
+    check_epoch(archive, &server, lsn, result).await?;
+    find_newest_commit(&server, result).await?;
+    result.amcheck = amcheck(archive, &temp_server).await?;
+    let query = (archive.view)().drill_sql;
     if !query.is_empty() {
-        let server = Server::connect(&scratch, &(archive.sight)().drill_database).await?;
-        evidence.query_rows = server
+        let server = TempServerClient::connect(&temp_server, &(archive.view)().drill_database).await?;
+        result.query_rows = server
             .user_rows(&query)
             .await
             .map_err(|error| format!("drill_sql: {error}"))?;
     }
-    evidence.checks_ms = ms(begun);
+    result.checks_ms = elapsed_ms(begun);
     Ok(())
 }
 
-fn ms(begun: Instant) -> u64 {
+fn elapsed_ms(begun: Instant) -> u64 {
     u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-fn check_room(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
-    let (place, plan, there) = (setup.data, setup.plan, setup.inventory);
+fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
+    let (dir, plan, archived) = (setup.data, setup.plan, setup.inventory);
     let last = match plan.target {
-        Target::Lsn(lsn) => there.number_of(lsn),
-        Target::Immediate => there.number_of(setup.backup.stop),
+        RecoveryTarget::Lsn(lsn) => archived.segment_number(lsn),
+        RecoveryTarget::Immediate => archived.segment_number(setup.backup.stop),
         _ => u64::MAX,
     };
-    let replayed = there.sizes.iter().filter(|((timeline, number), _)| {
+    let replayed = archived.sizes.iter().filter(|((timeline, number), _)| {
         *number <= last && plan.spans.iter().any(|span| span.contains(*timeline, *number))
     });
     let copied = if setup.copies_wal() {
@@ -325,18 +325,18 @@ fn check_room(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
     } else {
         0
     };
-    let free = free_bytes(place)?;
+    let free = free_bytes(dir)?;
     // Replayed WAL is recycled, so only a bounded amount is on disk at a time.
-    let wal = plan.segments.saturating_mul(there.segment_bytes).min(SPARE);
+    let wal = plan.segments.saturating_mul(archived.segment_bytes).min(RESERVED_BYTES);
     let needed = bytes
         .saturating_add(bytes / 5)
         .saturating_add(wal)
         .saturating_add(copied)
-        .saturating_add(SPARE);
+        .saturating_add(RESERVED_BYTES);
     if free < needed {
         return Err(format!(
             "not enough free disk space on the volume of \"{}\": {} required, {} available",
-            place.display(),
+            dir.display(),
             Size(needed),
             Size(free)
         ));
@@ -346,32 +346,32 @@ fn check_room(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
 
 /// Checks the restored files against the backup manifest with `pg_verifybackup`.
 async fn verify(archive: &Archive, data: &Path) -> Result<String, String> {
-    let mut command = archive.source.at_low_priority("pg_verifybackup");
+    let mut command = archive.source.low_priority_command("pg_verifybackup");
     // The WAL is replayed next, which is a stricter check than parsing it.
     command.arg("--no-parse-wal").arg("--quiet").arg(data);
-    match scratch::run(command).await? {
+    match temp_server::run_to_completion(command).await? {
         None => Ok("not installed".to_owned()),
         Some((true, _)) => Ok("ok".to_owned()),
-        Some((false, said)) => Err(format!("pg_verifybackup: {}", said.trim())),
+        Some((false, output)) => Err(format!("pg_verifybackup: {}", output.trim())),
     }
 }
 
-async fn amcheck(archive: &Archive, scratch: &Scratch) -> Result<String, String> {
-    let mut command = archive.source.at_low_priority("pg_amcheck");
+async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, String> {
+    let mut command = archive.source.low_priority_command("pg_amcheck");
     command
         .args(["--all", "--install-missing", "--no-password"])
-        .arg(format!("--username={}", scratch.superuser))
-        .arg(format!("--host={}", scratch.sockets().display()))
+        .arg(format!("--username={}", temp_server.superuser))
+        .arg(format!("--host={}", temp_server.sockets().display()))
         .arg(format!("--port={PORT}"));
-    match scratch::run(command).await? {
+    match temp_server::run_to_completion(command).await? {
         None => Ok("not installed".to_owned()),
         Some((true, _)) => Ok("ok".to_owned()),
-        Some((false, said))
-            if said.contains("is not available") || said.contains("could not open extension control") =>
+        Some((false, output))
+            if output.contains("is not available") || output.contains("could not open extension control") =>
         {
             Ok("amcheck is not installed".to_owned())
         }
-        Some((false, said)) => Err(format!("pg_amcheck: {}", said.trim())),
+        Some((false, output)) => Err(format!("pg_amcheck: {}", output.trim())),
     }
 }
 
@@ -379,9 +379,9 @@ async fn amcheck(archive: &Archive, scratch: &Scratch) -> Result<String, String>
 /// position.
 async fn check_epoch(
     archive: &Archive,
-    server: &Server,
+    server: &TempServerClient,
     reached: Lsn,
-    evidence: &mut Evidence,
+    result: &mut DrillResult,
 ) -> Result<(), String> {
     let sequence = |name: &str| format!("pg_sequence_last_value(to_regclass('pgctl.{name}'))");
     let mut sources = format!(
@@ -402,11 +402,11 @@ async fn check_epoch(
         return Ok(());
     }
     if let Some((epoch, at)) = rows.first().and_then(|row| row.split_once(' ')) {
-        evidence.newest_epoch = epoch.to_owned();
-        evidence.newest_epoch_at = at.to_owned();
+        result.newest_epoch = epoch.to_owned();
+        result.newest_epoch_at = at.to_owned();
     }
-    let found: u64 = evidence.newest_epoch.parse().unwrap_or(0);
-    match (archive.sight)().promotion {
+    let found: u64 = result.newest_epoch.parse().unwrap_or(0);
+    match (archive.view)().promotion {
         Some((epoch, lsn)) if lsn <= reached && found < epoch => Err(format!(
             "the restored database has no record of epoch {epoch}, written before {lsn}; its latest \
              epoch is {found}"
@@ -417,33 +417,33 @@ async fn check_epoch(
 
 /// Determines how recent the restored data is. The agent's commit probe records the time every second on a primary,
 /// regardless of client activity.
-async fn find_newest_commit(server: &Server, evidence: &mut Evidence) -> Result<(), String> {
+async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult) -> Result<(), String> {
     // Accept only a table, because a view of that name could run untrusted functions.
-    let there = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
-    if server.value(there).await? == "1" {
+    let table_exists = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
+    if server.value(table_exists).await? == "1" {
         let canary = "SELECT (extract(epoch FROM max(at)) * 1000)::bigint FROM pgctl.pulse";
-        evidence.canary_unix_ms = server.value(canary).await?.parse().ok();
+        result.canary_unix_ms = server.value(canary).await?.parse().ok();
     }
-    let pulse = "SELECT concat(pg_sequence_last_value(to_regclass('pgctl.pulse_unix_us')) / 1000)";
-    evidence.canary_unix_ms = evidence
+    let sequence_query = "SELECT concat(pg_sequence_last_value(to_regclass('pgctl.pulse_unix_us')) / 1000)";
+    result.canary_unix_ms = result
         .canary_unix_ms
-        .max(server.value(pulse).await?.parse().ok());
+        .max(server.value(sequence_query).await?.parse().ok());
     let replayed = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
     let replayed: Option<u64> = server.value(replayed).await?.parse().ok();
-    evidence.reached_unix_ms = replayed.max(evidence.canary_unix_ms);
+    result.reached_unix_ms = replayed.max(result.canary_unix_ms);
     Ok(())
 }
 
 /// Returns settings that override the restored configuration: no network, no background work, little memory and no
 /// durability.
-fn settings(scratch: &Scratch, target: &Target) -> Vec<(&'static str, String)> {
+fn settings(temp_server: &TempServer, target: &RecoveryTarget) -> Vec<(&'static str, String)> {
     let text = str::to_owned;
     let mut all = vec![
         ("cluster_name", text("drill")),
         ("listen_addresses", String::new()),
         ("port", PORT.to_string()),
-        ("unix_socket_directories", scratch.sockets().display().to_string()),
-        ("hba_file", scratch.data().join(HBA_FILE).display().to_string()),
+        ("unix_socket_directories", temp_server.sockets().display().to_string()),
+        ("hba_file", temp_server.data().join(HBA_FILE).display().to_string()),
         ("ssl", text("off")),
         ("logging_collector", text("off")),
         ("log_destination", text("stderr")),
@@ -458,7 +458,7 @@ fn settings(scratch: &Scratch, target: &Target) -> Vec<(&'static str, String)> {
         ("fsync", text("off")),
         ("full_page_writes", text("off")),
     ];
-    if *target != Target::Latest {
+    if *target != RecoveryTarget::Latest {
         all.push(("recovery_target_action", text("promote")));
     }
     all

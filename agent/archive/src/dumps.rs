@@ -1,10 +1,10 @@
 //! Takes logical dumps of this node's server: each database in turn, then the global objects.
 
-use super::{Archive, dump_folder};
+use super::{Archive, directory_dump};
 use agent_core::units::Size;
 use agent_ports::wall_time::stamp;
 use proto::archive::{DumpEntry, DumpProgress};
-use repository::{Dump, DumpWriter, Line, Repository, forget_dumps};
+use repository::{Dump, DumpWriter, IncarnationKey, Repository, expire_dumps};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 /// The size of the buffer for reading the dump program's output.
-const PIECE: usize = 256 << 10;
-const SCHEDULED: &str = "dump-";
+const READ_BYTES: usize = 256 << 10;
+const SCHEDULED_ID_PREFIX: &str = "dump-";
 /// An unfinished dump counts as abandoned if it has not been written to for this long.
 const ABANDONED_MS: i64 = 2 * 86_400_000;
 
-pub(super) struct Asked {
+pub(super) struct DumpOptions {
     pub id: String,
     /// If empty, all databases that allow connections.
     pub databases: Vec<String>,
@@ -34,11 +34,11 @@ pub(super) struct Asked {
 /// Takes the dumps, and streams the progress and the result to a client.
 pub(super) async fn run(
     archive: &Arc<Archive>,
-    asked: Asked,
-    tell: mpsc::Sender<Result<DumpProgress, Status>>,
+    options: DumpOptions,
+    sender: mpsc::Sender<Result<DumpProgress, Status>>,
 ) {
     let mut done = Vec::new();
-    let outcome = take_all(archive, &asked, &tell, &mut done).await;
+    let outcome = dump_all(archive, &options, &sender, &mut done).await;
     let last = DumpProgress {
         database: String::new(),
         bytes: 0,
@@ -47,18 +47,18 @@ pub(super) async fn run(
         dumps: done,
     };
     // The client may have disconnected.
-    let _ = tell.send(Ok(last)).await;
+    let _ = sender.send(Ok(last)).await;
 }
 
 /// Takes scheduled dumps, and deletes those of all but the last `keep` runs.
-pub(super) async fn claimed(
+pub(super) async fn run_scheduled(
     archive: Arc<Archive>,
     id: String,
     databases: Vec<String>,
     keep: usize,
     jobs: u32,
 ) -> Result<String, String> {
-    let asked = Asked {
+    let options = DumpOptions {
         id,
         all: databases.is_empty(),
         globals: databases.is_empty(),
@@ -67,68 +67,68 @@ pub(super) async fn claimed(
         jobs,
     };
     // No client receives the progress.
-    let (tell, _) = mpsc::channel(1);
+    let (sender, _) = mpsc::channel(1);
     let mut done = Vec::new();
-    take_all(&archive, &asked, &tell, &mut done).await?;
+    dump_all(&archive, &options, &sender, &mut done).await?;
     let stored: u64 = done.iter().map(|dump| dump.stored_bytes).sum();
-    let mut said = format!("{} dumps, {} stored", done.len(), Size(stored));
+    let mut summary = format!("{} dumps, {} stored", done.len(), Size(stored));
     if keep > 0 {
-        let gone = forget(&archive, keep).await;
-        said += &gone.map_or_else(
+        let deleted = expire_scheduled(&archive, keep).await;
+        summary += &deleted.map_or_else(
             |error| format!("; could not delete older dumps: {error}"),
-            |gone| format!("; {gone} older dumps deleted"),
+            |deleted| format!("; {deleted} older dumps deleted"),
         );
     }
-    Ok(said)
+    Ok(summary)
 }
 
-async fn forget(archive: &Archive, keep: usize) -> Result<u64, String> {
-    let (line, repositories) = archive.all_repositories().await?;
-    let mut gone = 0;
+async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, String> {
+    let (incarnation, repositories) = archive.all_repositories().await?;
+    let mut deleted = 0;
     for repository in &repositories {
-        let here = forget_dumps(
+        let deleted_here = expire_dumps(
             repository,
-            &line,
-            SCHEDULED,
+            &incarnation,
+            SCHEDULED_ID_PREFIX,
             keep,
             now_ms().saturating_sub(ABANDONED_MS),
         )
         .await;
-        gone = here.map_err(|error| error.to_string())?.max(gone);
+        deleted = deleted_here.map_err(|error| error.to_string())?.max(deleted);
     }
-    Ok(gone)
+    Ok(deleted)
 }
 
-async fn take_all(
+async fn dump_all(
     archive: &Arc<Archive>,
-    asked: &Asked,
-    tell: &mpsc::Sender<Result<DumpProgress, Status>>,
+    options: &DumpOptions,
+    sender: &mpsc::Sender<Result<DumpProgress, Status>>,
     done: &mut Vec<DumpEntry>,
 ) -> Result<(), String> {
     let facts = archive.source.facts().await?;
-    let (line, repositories) = archive.all_repositories().await?;
-    let mut databases = asked.databases.clone();
-    if asked.databases.is_empty() && (asked.all || !asked.globals) {
+    let (incarnation, repositories) = archive.all_repositories().await?;
+    let mut databases = options.databases.clone();
+    if options.databases.is_empty() && (options.all || !options.globals) {
         databases = all_databases(archive).await?;
     }
-    let globals = asked.globals || asked.databases.is_empty();
+    let globals = options.globals || options.databases.is_empty();
     let all = databases.into_iter().chain(globals.then(String::new));
     for database in all {
         let label = if database.is_empty() { "globals" } else { &database };
         // The ID is part of object keys, so replace any special characters in the database name.
-        let plain: String = label
+        let sanitized: String = label
             .chars()
             .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
             .collect();
-        let of = Dump {
+        let metadata = Dump {
             node: archive.config.node.clone(),
             database: database.clone(),
             server_version: facts.server_version,
             begun_ms: now_ms(),
-            keep_until_ms: asked.keep_until_ms,
-            ..Dump::begun(&format!("{}-{plain}-{}", asked.id, done.len()), &line)
+            keep_until_ms: options.keep_until_ms,
+            ..Dump::new(&format!("{}-{sanitized}-{}", options.id, done.len()), &incarnation)
         };
-        let told = |bytes: u64| {
+        let report_bytes = |bytes: u64| {
             let progress = DumpProgress {
                 database: label.to_owned(),
                 bytes,
@@ -137,12 +137,12 @@ async fn take_all(
                 dumps: Vec::new(),
             };
             // Progress messages are dropped rather than waited for.
-            let _ = tell.try_send(Ok(progress));
+            let _ = sender.try_send(Ok(progress));
         };
-        let dump = if asked.jobs > 1 && !database.is_empty() {
-            dump_folder::take(archive, &repositories, &line, of, asked.jobs, told).await
+        let dump = if options.jobs > 1 && !database.is_empty() {
+            directory_dump::dump_in_parallel(archive, &repositories, &incarnation, metadata, options.jobs, report_bytes).await
         } else {
-            take(archive, &repositories, &line, of, told).await
+            dump_one(archive, &repositories, &incarnation, metadata, report_bytes).await
         };
         let dump = dump.map_err(|error| format!("{label}: {error}"))?;
         tracing::info!(dump = dump.id, bytes = dump.bytes, "dump completed");
@@ -156,22 +156,22 @@ async fn take_all(
     Ok(())
 }
 
-async fn take(
+async fn dump_one(
     archive: &Archive,
     repositories: &[Repository],
-    line: &Line,
-    of: Dump,
-    tell: impl Fn(u64),
+    incarnation: &IncarnationKey,
+    metadata: Dump,
+    progress: impl Fn(u64),
 ) -> Result<Dump, String> {
-    let mut command = if of.database.is_empty() {
-        let mut command = client(archive, "pg_dumpall");
+    let mut command = if metadata.database.is_empty() {
+        let mut command = client_command(archive, "pg_dumpall");
         command.arg("--globals-only");
         command
     } else {
-        let mut command = client(archive, "pg_dump");
+        let mut command = client_command(archive, "pg_dump");
         // The repository compresses the dump.
         command.args(["--format=custom", "--compress=0"]);
-        command.arg(format!("--dbname={}", conninfo(&of.database)));
+        command.arg(format!("--dbname={}", conninfo(&metadata.database)));
         command
     };
     command
@@ -185,43 +185,43 @@ async fn take(
     let (Some(mut output), Some(mut errors)) = (child.stdout.take(), child.stderr.take()) else {
         return Err("could not capture the output of the dump program".to_owned());
     };
-    let said = tokio::spawn(async move {
-        let mut said = String::new();
+    let stderr_text = tokio::spawn(async move {
+        let mut stderr_text = String::new();
         // A read error only loses part of the error message.
-        let _ = errors.read_to_string(&mut said).await;
-        said
+        let _ = errors.read_to_string(&mut stderr_text).await;
+        stderr_text
     });
-    let mut writer = DumpWriter::begin(repositories, line, of)
+    let mut writer = DumpWriter::begin(repositories, incarnation, metadata)
         .await
         .map_err(|error| error.to_string())?;
-    let (mut piece, mut bytes) = (vec![0; PIECE], 0);
+    let (mut buffer, mut bytes) = (vec![0; READ_BYTES], 0);
     loop {
-        let length = output.read(&mut piece).await.map_err(|error| error.to_string())?;
+        let length = output.read(&mut buffer).await.map_err(|error| error.to_string())?;
         if length == 0 {
             break;
         }
         writer
-            .write(&piece[..length])
+            .write(&buffer[..length])
             .await
             .map_err(|error| error.to_string())?;
         bytes += length as u64;
-        tell(bytes);
+        progress(bytes);
     }
     let status = child.wait().await.map_err(|error| error.to_string())?;
     if !status.success() {
-        let said = said.await.unwrap_or_default();
-        return Err(format!("{status}: {}", said.trim()));
+        let stderr_text = stderr_text.await.unwrap_or_default();
+        return Err(format!("{status}: {}", stderr_text.trim()));
     }
     writer.finish(now_ms()).await.map_err(|error| error.to_string())
 }
 
 async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
-    let mut command = client(archive, "psql");
+    let mut command = client_command(archive, "psql");
     command.args(["-AtX", "--dbname=postgres", "-c"]);
     command.arg("SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1");
-    match super::scratch::run(command).await? {
-        Some((true, said)) => Ok(said.lines().map(str::to_owned).collect()),
-        Some((false, said)) => Err(format!("psql: {}", said.trim())),
+    match super::temp_server::run_to_completion(command).await? {
+        Some((true, output)) => Ok(output.lines().map(str::to_owned).collect()),
+        Some((false, output)) => Err(format!("psql: {}", output.trim())),
         None => Err(
             "could not list databases: psql is not installed with the PostgreSQL binaries; specify the \
              databases to dump"
@@ -231,14 +231,14 @@ async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
 }
 
 /// Builds a command for a PostgreSQL client program that connects to the local server.
-pub(super) fn client(archive: &Archive, program: &str) -> Command {
+pub(super) fn client_command(archive: &Archive, program: &str) -> Command {
     let socket: &PathBuf = &archive.config.socket;
-    let mut command = archive.source.at_low_priority(program);
+    let mut command = archive.source.low_priority_command(program);
     command
         .arg("--no-password")
         .arg(format!("--username={}", archive.source.superuser()));
-    if let Some(folder) = socket.parent() {
-        command.arg(format!("--host={}", folder.display()));
+    if let Some(dir) = socket.parent() {
+        command.arg(format!("--host={}", dir.display()));
     }
     if let Some(port) = socket.extension().and_then(|port| port.to_str()) {
         command.arg(format!("--port={port}"));
@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_databases_name_is_taken_as_it_is() {
+    fn quotes_database_name_in_conninfo() {
         assert_eq!(conninfo("shop"), "dbname=shop");
         assert_eq!(conninfo(r"it's host=x \"), r"dbname='it\'s host=x \\'");
     }

@@ -12,21 +12,21 @@
 //! | `rejected_wal` | a file whose content does not match its name |
 //! | `fetch` | one file for this node's server, from peers or repositories |
 //! | `fetch_policy` | when a standby is helped, and when it is sent back to stream |
-//! | `peers`, `local` | WAL from agent to agent; WAL in this node's own `pg_wal` |
-//! | `ready` | which files the server waits to have archived, and in which order |
-//! | `sight`, `placement` | what of the replicated state counts here; whether WAL lies beyond a fork |
-//! | `repositories`, `known_ids` | the repositories, opened when they can be; which ones they were |
+//! | `peers`, `local_wal` | WAL from agent to agent; WAL in this node's own `pg_wal` |
+//! | `ready_queue` | which files the server waits to have archived, and in which order |
+//! | `sight`, `timeline_check` | what of the replicated state counts here; whether WAL lies beyond a fork |
+//! | `repositories`, `repository_ids` | the repositories, opened when they can be; which ones they were |
 //! | `counters`, `discarded_wal` | what was done and what failed; what was let go of because too much waited |
-//! | `backups`, `increments` | base backups, one at a time; what an incremental one begins with |
-//! | `awaited_wal` | whether the WAL that a finished backup needs can still come |
-//! | `dumps`, `dump_folder` | logical dumps; those that several connections write |
+//! | `backups`, `incremental` | base backups, one at a time; what an incremental one begins with |
+//! | `backup_wal_wait` | whether the WAL that a finished backup needs can still come |
+//! | `dumps`, `directory_dump` | logical dumps; those that several connections write |
 //! | `scheduled_jobs` | scheduled work that the cluster has given to this node |
 //! | `maintenance` | retention, and reading a share of the repositories |
-//! | `drill`, `drill_choice` | a restore into scratch space; which backup, and how far |
-//! | `scratch`, `scratch_server` | the server that is thrown away; what it is asked, and its WAL |
+//! | `drill`, `drill_target` | a restore into scratch space; which backup, and how far |
+//! | `temp_server`, `temp_server_client` | the server that is thrown away; what it is asked, and its WAL |
 //! | `report` | what the cluster is told of all this |
-//! | `restores` | a backup for a node that has no data |
-//! | `in_place`, `recovering` | the whole cluster goes back in time: the plan and `pgctl`'s orders; WAL for the restored server |
+//! | `standby_restore` | a backup for a node that has no data |
+//! | `restore_in_place`, `recovering` | the whole cluster goes back in time: the plan and `pgctl`'s orders; WAL for the restored server |
 //! | `schedule` | what is due, for `pgctl` |
 //! | `service` | all of this for `pgctl` |
 //!
@@ -35,7 +35,7 @@
 //! *Invariant:* "archived" is said only when every repository has the file, durably; or when an operator's limit was exceeded
 //! and that is known for good; or when the file is invalid and no recovery needs it.
 
-mod awaited_wal;
+mod backup_wal_wait;
 mod backup_start;
 mod backups;
 mod command;
@@ -43,45 +43,45 @@ mod counters;
 mod damaged_pages;
 mod discarded_wal;
 mod drill;
-mod drill_choice;
-mod dump_folder;
+mod drill_target;
+mod directory_dump;
 mod dumps;
 mod fetch;
 mod fetch_policy;
-mod in_place;
-mod increments;
-mod known_ids;
-mod local;
+mod restore_in_place;
+mod incremental;
+mod repository_ids;
+mod local_wal;
 mod maintenance;
 mod peers;
-mod placement;
+mod timeline_check;
 mod push;
-mod ready;
-mod recovering;
+mod ready_queue;
+mod recovery_wal;
 mod rejected_wal;
 mod report;
 mod repositories;
-mod restores;
+mod standby_restore;
 mod schedule;
 mod scheduled_jobs;
-mod scratch;
-mod scratch_server;
+mod temp_server;
+mod temp_server_client;
 mod service;
-mod sight;
+mod cluster_view;
 mod socket;
 
 pub use command::{socket_path, wal_commands};
 pub use service::ArchiveService;
-pub use sight::Sight;
+pub use cluster_view::ArchiveView;
 
 use agent_core::view::ArchiveReport;
-use agent_ports::links::Connector;
+use agent_ports::connections::Connector;
 use agent_ports::{BackupSource, Consensus};
 use fetch::Fetcher;
 use push::Pusher;
-use recovering::Recovering;
-use repositories::Doors;
-use repository::{Line, Repository, RepositoryConfig};
+use recovery_wal::RecoveryWalSource;
+use repositories::RepositorySet;
+use repository::{IncarnationKey, Repository, RepositoryConfig};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -89,11 +89,11 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, watch};
 
 /// Blocking threads for file I/O and compression.
-const THREADS: usize = 6;
+const BLOCKING_THREADS: usize = 6;
 /// Extra threads for each directory repository, which a hung file system can block.
-const THREADS_FOR_A_DIRECTORY: usize = 5;
+const THREADS_PER_DIRECTORY: usize = 5;
 /// The maximum number of files sent to other nodes concurrently.
-const GIFTS: usize = 2;
+const MAX_PEER_TRANSFERS: usize = 2;
 
 /// The static configuration of the archive.
 #[derive(Debug, Clone)]
@@ -122,29 +122,29 @@ pub struct Archive {
     pusher: Arc<Pusher>,
     fetcher: Arc<Fetcher>,
     /// Limits concurrent transfers to other nodes, because each file is held in memory.
-    gifts: Arc<Semaphore>,
-    doors: Arc<Doors>,
-    sight: Arc<dyn Fn() -> Sight + Send + Sync>,
-    backups: backups::Desk,
+    peer_transfers: Arc<Semaphore>,
+    repository_set: Arc<RepositorySet>,
+    view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    backups: backups::BackupTracker,
     /// Allows one parallel dump at a time.
-    dumping: tokio::sync::Mutex<()>,
+    parallel_dump_lock: tokio::sync::Mutex<()>,
     /// Allows one restore drill at a time.
-    drilling: Arc<tokio::sync::Mutex<()>>,
-    recovering: Arc<Recovering>,
+    drill_lock: Arc<tokio::sync::Mutex<()>>,
+    recovering: Arc<RecoveryWalSource>,
     reports: watch::Sender<ArchiveReport>,
-    runtime: OwnRuntime,
+    runtime: ArchiveRuntime,
 }
 
 /// A separate runtime, so that compression and slow stores cannot starve the rest of the agent.
-struct OwnRuntime(Option<Runtime>);
+struct ArchiveRuntime(Option<Runtime>);
 
-impl OwnRuntime {
+impl ArchiveRuntime {
     fn handle(&self) -> Option<&Handle> {
         self.0.as_ref().map(Runtime::handle)
     }
 }
 
-impl Drop for OwnRuntime {
+impl Drop for ArchiveRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             // A hung store must not prevent the agent from exiting.
@@ -161,49 +161,49 @@ impl Archive {
     pub fn start(
         config: ArchiveConfig,
         source: Arc<dyn BackupSource>,
-        sight: impl Fn() -> Sight + Send + Sync + 'static,
+        view: impl Fn() -> ArchiveView + Send + Sync + 'static,
     ) -> std::io::Result<Arc<Archive>> {
         let directories = config.repositories.iter().filter(|it| it.path.is_some()).count();
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
-            .max_blocking_threads(THREADS + THREADS_FOR_A_DIRECTORY * directories)
+            .max_blocking_threads(BLOCKING_THREADS + THREADS_PER_DIRECTORY * directories)
             .thread_name("archive")
             .enable_all()
             .build()?;
-        let sight: Arc<dyn Fn() -> Sight + Send + Sync> = Arc::new(sight);
-        let drilling = Arc::new(tokio::sync::Mutex::new(()));
-        let (left, turn) = (scratch::place(&config), Arc::clone(&drilling));
-        let of_dump = dump_folder::place(&config);
-        runtime.spawn_blocking(move || match os_account::managed::remove_dir_all(&of_dump) {
+        let view: Arc<dyn Fn() -> ArchiveView + Send + Sync> = Arc::new(view);
+        let drill_lock = Arc::new(tokio::sync::Mutex::new(()));
+        let (drill_dir, startup_lock) = (temp_server::temp_dir_path(&config), Arc::clone(&drill_lock));
+        let dump_dir = directory_dump::temp_dir_path(&config);
+        runtime.spawn_blocking(move || match os_account::managed::remove_dir_all(&dump_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(%error, folder = %of_dump.display(), "could not remove leftover temporary dump directory");
+                tracing::warn!(%error, folder = %dump_dir.display(), "could not remove leftover temporary dump directory");
             }
             _ => {}
         });
         runtime.spawn_blocking(move || {
-            let _turn = turn.blocking_lock();
+            let _guard = startup_lock.blocking_lock();
             // Clean up after an agent that was killed during a drill.
-            if let Err(error) = scratch::clear(&left) {
+            if let Err(error) = temp_server::stop_and_remove(&drill_dir) {
                 tracing::warn!(
                     error,
                     "could not remove the temporary directory of an earlier restore drill"
                 );
             }
         });
-        let doors = Arc::new(Doors::new(&config, Arc::clone(&sight)));
+        let repository_set = Arc::new(RepositorySet::new(&config, Arc::clone(&view)));
         let pusher = Arc::new(Pusher::new(
             config.clone(),
             Arc::clone(&source),
-            Arc::clone(&doors),
-            Arc::clone(&sight),
+            Arc::clone(&repository_set),
+            Arc::clone(&view),
         ));
         let fetcher = Arc::new(Fetcher::new(
             config.clone(),
             Arc::clone(&source),
-            Arc::clone(&doors),
-            Arc::clone(&sight),
+            Arc::clone(&repository_set),
+            Arc::clone(&view),
         ));
-        let recovering = Arc::new(Recovering::new(Arc::clone(&doors), config.data_dir.clone()));
+        let recovering = Arc::new(RecoveryWalSource::new(Arc::clone(&repository_set), config.data_dir.clone()));
         runtime.spawn(socket::serve(
             config.socket.clone(),
             config.owner,
@@ -216,43 +216,43 @@ impl Archive {
             source,
             pusher,
             fetcher,
-            gifts: Arc::new(Semaphore::new(GIFTS)),
-            doors,
-            sight,
-            backups: backups::Desk::default(),
-            dumping: tokio::sync::Mutex::default(),
-            drilling,
+            peer_transfers: Arc::new(Semaphore::new(MAX_PEER_TRANSFERS)),
+            repository_set,
+            view,
+            backups: backups::BackupTracker::default(),
+            parallel_dump_lock: tokio::sync::Mutex::default(),
+            drill_lock,
             recovering,
             reports: watch::channel(ArchiveReport::default()).0,
-            runtime: OwnRuntime(Some(runtime)),
+            runtime: ArchiveRuntime(Some(runtime)),
         }))
     }
 
     /// Returns the repository incarnation, from the data directory's system identifier.
-    fn line(&self) -> Result<Line, String> {
+    fn incarnation_key(&self) -> Result<IncarnationKey, String> {
         let identity = self.source.identity();
         let (system_id, _) = identity.ok_or("could not read the data directory")?;
-        Ok(Line::new(&self.config.cluster, system_id))
+        Ok(IncarnationKey::new(&self.config.cluster, system_id))
     }
 
     /// Returns the incarnation and all repositories. Fails if any repository is unavailable.
-    async fn all_repositories(&self) -> Result<(Line, Vec<Repository>), String> {
-        let line = self.line()?;
-        let repositories = self.doors.plain(&line).await;
+    async fn all_repositories(&self) -> Result<(IncarnationKey, Vec<Repository>), String> {
+        let incarnation = self.incarnation_key()?;
+        let repositories = self.repository_set.open_all(&incarnation).await;
         repositories
-            .map(|repositories| (line, repositories))
+            .map(|repositories| (incarnation, repositories))
             .map_err(|error| error.to_string())
     }
 
     /// The number of damage reports since the agent started.
     #[must_use]
     pub fn damage_found(&self) -> u64 {
-        self.pusher.tally().damaged
+        self.pusher.counters().damaged
     }
 
     /// Starts the tasks that run scheduled jobs and report on the archive. Call it once. `incarnation` is the number of
     /// this agent start.
-    pub fn take_duties(
+    pub fn start_background_tasks(
         self: &Arc<Self>,
         consensus: &Arc<dyn Consensus>,
         incarnation: u64,
@@ -261,14 +261,14 @@ impl Archive {
         if let Some(runtime) = self.runtime.handle() {
             runtime.spawn(report::run(Arc::downgrade(self)));
             runtime.spawn(discarded_wal::run(Arc::downgrade(self), Arc::clone(consensus)));
-            runtime.spawn(counters::tell_of_mending(
+            runtime.spawn(counters::publish_events(
                 Arc::downgrade(self),
                 Arc::clone(consensus),
             ));
-            let at_its_end = recovering::tell_of_the_end(Arc::downgrade(self), Arc::clone(consensus));
-            runtime.spawn(at_its_end);
-            for kind in agent_core::cluster::DutyKind::ALL {
-                let jobs = scheduled_jobs::Jobs {
+            let end_reporter = recovery_wal::report_unreached_target(Arc::downgrade(self), Arc::clone(consensus));
+            runtime.spawn(end_reporter);
+            for kind in agent_core::cluster::JobKind::ALL {
+                let jobs = scheduled_jobs::JobExecutor {
                     kind,
                     archive: Arc::downgrade(self),
                     consensus: Arc::clone(consensus),

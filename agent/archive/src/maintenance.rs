@@ -3,68 +3,68 @@
 use super::Archive;
 use agent_core::units::Size;
 use agent_ports::wall_time::stamp;
-use repository::{Error, Expiry, Line, Repository, Share, Verified, expire, mend, predecessors, verify};
+use repository::{Error, ExpiryReport, IncarnationKey, Repository, Sample, VerifyReport, expire, repair, predecessors, verify};
 use std::sync::Arc;
 
 const DAY_MS: i64 = 86_400_000;
 
 /// The outcome of a scheduled verification, with its summary.
-pub(super) enum Read {
-    Whole(String),
+pub(super) enum VerifyOutcome {
+    Intact(String),
     /// Some objects are defective, and no repository has an intact copy.
-    Wrong(String),
+    Damaged(String),
 }
 
 /// Applies every repository's retention policy, and returns a summary.
 pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, String> {
-    let (line, repositories, mut trouble) = opened(&archive).await?;
-    let under_way = (archive.sight)().under_way;
-    let mut said = Vec::new();
+    let (incarnation, repositories, mut last_error) = usable_repositories(&archive).await?;
+    let running_backups = (archive.view)().running_jobs;
+    let mut messages = Vec::new();
     for repository in &repositories {
-        let config = archive.doors.config(repository.name());
+        let config = archive.repository_set.config(repository.name());
         let Some(policy) = config.and_then(|config| config.retention.as_ref()) else {
-            said.push(format!("{}: no retention policy", repository.name()));
+            messages.push(format!("{}: no retention policy", repository.name()));
             continue;
         };
-        let done = match expire(repository, &line, policy, now_ms(), &under_way, false).await {
-            Ok(done) => done,
+        let report = match expire(repository, &incarnation, policy, now_ms(), &running_backups, false).await {
+            Ok(report) => report,
             Err(error) => {
-                trouble = Some(error);
+                last_error = Some(error);
                 continue;
             }
         };
-        said.push(format!("{}: {}", repository.name(), in_words(&done)));
+        messages.push(format!("{}: {}", repository.name(), summarize(&report)));
         let earlier = async {
-            for old in predecessors(repository, &line).await? {
-                let done = expire(repository, &old, policy, now_ms(), &[], false).await?;
-                said.push(format!(
+            for old in predecessors(repository, &incarnation).await? {
+                let report = expire(repository, &old, policy, now_ms(), &[], false).await?;
+                messages.push(format!(
                     "{}, incarnation {}: {}",
                     repository.name(),
                     old.incarnation(),
-                    in_words(&done)
+                    summarize(&report)
                 ));
             }
             Ok(())
         };
-        trouble = earlier.await.err().or(trouble);
+        last_error = earlier.await.err().or(last_error);
     }
-    ended(said, trouble)
+    combine_messages(messages, last_error)
 }
 
-fn in_words(done: &Expiry) -> String {
-    let marked = done.going.iter().filter(|it| it.marked_ms.is_none()).count();
-    let gone = &done.deleted;
+fn summarize(report: &ExpiryReport) -> String {
+    let marked = report.going.iter().filter(|it| it.marked_ms.is_none()).count();
+    let deleted = &report.deleted;
     let mut text = format!(
         "{marked} marked for deletion; {} backups, {} segments and {} other items deleted, {} freed",
-        gone.backups.len(),
-        gone.segments,
-        gone.beside,
-        Size(gone.stored_bytes)
+        deleted.backups.len(),
+        deleted.segments,
+        deleted.beside,
+        Size(deleted.stored_bytes)
     );
-    if let Some(first) = done.put_off.first() {
+    if let Some(first) = report.put_off.first() {
         text += &format!(
             "; deletion of {} backups postponed: {}: {}",
-            done.put_off.len(),
+            report.put_off.len(),
             first.backup,
             first.why
         );
@@ -73,67 +73,67 @@ fn in_words(done: &Expiry) -> String {
 }
 
 /// Verifies today's sample of every repository, and repairs what another repository has intact.
-pub(super) async fn verify_share(archive: Arc<Archive>, percent: u32) -> Result<Read, String> {
-    let (line, repositories, mut trouble) = opened(&archive).await?;
-    let share = (percent < 100).then(|| Share {
-        part: f64::from(percent) / 100.0,
+pub(super) async fn verify_sample(archive: Arc<Archive>, percent: u32) -> Result<VerifyOutcome, String> {
+    let (incarnation, repositories, mut last_error) = usable_repositories(&archive).await?;
+    let sample = (percent < 100).then(|| Sample {
+        fraction: f64::from(percent) / 100.0,
         round: u64::try_from(now_ms() / DAY_MS).unwrap_or(0),
     });
-    let (mut said, mut wrong) = (Vec::new(), false);
+    let (mut messages, mut has_damage) = (Vec::new(), false);
     for repository in &repositories {
-        let verified = match look(repository, &line, &repositories, share).await {
+        let verified = match verify_and_repair(repository, &incarnation, &repositories, sample).await {
             Ok(verified) => verified,
             Err(error) => {
-                trouble = Some(error);
+                last_error = Some(error);
                 continue;
             }
         };
-        let left: Vec<&str> = verified
+        let unrepaired: Vec<&str> = verified
             .findings
             .iter()
             .filter(|finding| finding.mended_from.is_none())
             .map(|finding| finding.key.as_str())
             .collect();
-        let mended = verified.findings.len() - left.len();
+        let repaired = verified.findings.len() - unrepaired.len();
         let mut text = format!("{}: {} objects read", repository.name(), verified.objects);
-        if mended > 0 {
-            text += &format!(", {mended} repaired");
+        if repaired > 0 {
+            text += &format!(", {repaired} repaired");
         }
-        if let Some(first) = left.first() {
-            wrong = true;
+        if let Some(first) = unrepaired.first() {
+            has_damage = true;
             text += &format!(
                 ", {} failed verification (first: {first}); see \"pgctl backup verify\"",
-                left.len()
+                unrepaired.len()
             );
         }
         if let Some(newest) = verified.warnings.last() {
             text += &format!(", warning: {newest}");
         }
-        said.push(text);
+        messages.push(text);
     }
-    if wrong {
+    if has_damage {
         // An error from one repository must not hide damage in another.
-        said.extend(trouble.map(|error| error.to_string()));
-        return Ok(Read::Wrong(said.join("; ")));
+        messages.extend(last_error.map(|error| error.to_string()));
+        return Ok(VerifyOutcome::Damaged(messages.join("; ")));
     }
-    ended(said, trouble).map(Read::Whole)
+    combine_messages(messages, last_error).map(VerifyOutcome::Intact)
 }
 
 /// Joins the messages and the error, if any. The result is `Err` if there was an error.
-fn ended(mut said: Vec<String>, trouble: Option<Error>) -> Result<String, String> {
-    let failed = trouble.is_some();
-    said.extend(trouble.map(|error| error.to_string()));
-    let said = said.join("; ");
-    if failed { Err(said) } else { Ok(said) }
+fn combine_messages(mut messages: Vec<String>, last_error: Option<Error>) -> Result<String, String> {
+    let failed = last_error.is_some();
+    messages.extend(last_error.map(|error| error.to_string()));
+    let messages = messages.join("; ");
+    if failed { Err(messages) } else { Ok(messages) }
 }
 
-async fn look(
+async fn verify_and_repair(
     repository: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
     all: &[Repository],
-    share: Option<Share>,
-) -> Result<Verified, Error> {
-    let mut verified = verify(repository, line, share, None, |_, _| {}).await?;
+    sample: Option<Sample>,
+) -> Result<VerifyReport, Error> {
+    let mut verified = verify(repository, incarnation, sample, None, |_, _| {}).await?;
     if verified.findings.is_empty() {
         return Ok(verified);
     }
@@ -146,16 +146,16 @@ async fn look(
             "repository object failed verification"
         );
     }
-    mend(repository, line, all, &mut verified.findings).await?;
+    repair(repository, incarnation, all, &mut verified.findings).await?;
     Ok(verified)
 }
 
 /// Returns the usable repositories, and the error of an unusable one, if any.
-async fn opened(archive: &Archive) -> Result<(Line, Vec<Repository>, Option<Error>), String> {
-    let line = archive.line()?;
-    let (usable, trouble) = archive.doors.usable(&line).await;
+async fn usable_repositories(archive: &Archive) -> Result<(IncarnationKey, Vec<Repository>, Option<Error>), String> {
+    let incarnation = archive.incarnation_key()?;
+    let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
     let repositories = usable.into_iter().map(|opened| opened.plain).collect();
-    Ok((line, repositories, trouble))
+    Ok((incarnation, repositories, last_error))
 }
 
 fn now_ms() -> i64 {

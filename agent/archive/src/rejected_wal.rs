@@ -5,17 +5,17 @@
 use super::counters::PushError;
 use super::push::{Pusher, wall_clock};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory};
-use repository::{Error, Line, Repository, Source, Stored, WalFileContent, WalName, has_pages_of};
+use repository::{Error, IncarnationKey, Repository, WalSource, PutOutcome, WalFileContent, WalName, has_pages_of};
 use std::io::Read;
 use std::path::Path;
 
 impl Pusher {
     /// Succeeds if the server may recycle the file. Otherwise returns `rejection` or the error of a repository.
-    pub(super) async fn resolve_rejected(&self, name: WalName, rejection: &str) -> Result<Stored, PushError> {
+    pub(super) async fn resolve_rejected(&self, name: WalName, rejection: &str) -> Result<PutOutcome, PushError> {
         let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
         let segment_bytes = self.source.segment_bytes().ok_or(PushError::NoIdentity)?;
-        let sight = (self.sight)();
-        if sight.cluster_id.is_empty() {
+        let view = (self.view)();
+        if view.cluster_id.is_empty() {
             return Err(PushError::NoClusterId);
         }
         let path = self.path(name);
@@ -24,49 +24,49 @@ impl Pusher {
             os_account::open(&path)?.read_to_end(&mut content)?;
             Ok::<_, std::io::Error>((content, path.parent().and_then(newest_history)))
         });
-        let (content, own_history) =
+        let (content, local_history) =
             reading
                 .await
-                .map_err(|_| PushError::GivenUp)?
+                .map_err(|_| PushError::Interrupted)?
                 .map_err(|error| PushError::Read {
                     name: name.to_string(),
                     error,
                 })?;
-        let line = Line::new(&self.config.cluster, system_id);
-        let (usable, trouble) = self.doors.usable(&line).await;
+        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
+        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
 
         let is_needed = match name {
             WalName::Segment(segment) => {
                 let end = Lsn(segment.start(segment_bytes).0.saturating_add(segment_bytes));
                 let diverged = self
-                    .is_diverged(segment.timeline, end, &sight, &line, &repositories)
+                    .is_diverged(segment.timeline, end, &view, &incarnation, &repositories)
                     .await?;
                 // The replicated state lacks old timelines, and those of a standby cluster's source.
-                let fork = own_history.and_then(|history| history.end_of(segment.timeline));
+                let fork = local_history.and_then(|history| history.end_of(segment.timeline));
                 let is_past_fork = diverged == Some(true) || fork.is_some_and(|fork| end > fork);
                 if is_past_fork && !has_pages_of(segment, segment_bytes, &content) {
                     // A standby that fetches the fork's segment under the new timeline's name leaves this file behind.
                     tracing::info!(file = %name, "skipping a recycled WAL segment past the end of its timeline");
-                    return Ok(Stored::Already);
+                    return Ok(PutOutcome::AlreadyStored);
                 }
                 !is_past_fork
             }
             WalName::History(_) => true,
             WalName::Partial(_) | WalName::Label(..) => false,
         };
-        if let Some(error) = trouble {
+        if let Some(error) = last_error {
             return Err(error.into());
         }
         for repository in &repositories {
-            if is_needed && !has_intact_copy(repository, &line, system_id, name).await? {
+            if is_needed && !has_intact_copy(repository, &incarnation, system_id, name).await? {
                 return Err(PushError::Rejected(rejection.to_owned()));
             }
         }
-        let source = Source {
-            line,
+        let source = WalSource {
+            incarnation,
             node: self.config.node.clone(),
-            epoch: sight.epoch,
+            epoch: view.epoch,
             now: wall_clock(),
             diverged: false,
         };
@@ -87,17 +87,17 @@ impl Pusher {
              Check this node's disk."
         );
         self.report_damage("wal-damaged", text);
-        Ok(Stored::Already)
+        Ok(PutOutcome::AlreadyStored)
     }
 }
 
 async fn has_intact_copy(
     repository: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
     system_id: SystemId,
     name: WalName,
 ) -> Result<bool, Error> {
-    match repository.get_wal(line, name).await {
+    match repository.get_wal(incarnation, name).await {
         Ok(fetched) => {
             let checked = WalFileContent::check(name, system_id, fetched.content);
             Ok(checked.is_ok_and(|file| file.damage().is_none()))

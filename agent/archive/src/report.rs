@@ -1,21 +1,21 @@
 //! Builds this node's archive report, which the cluster uses to assign backups and for metrics.
 
-use super::{Archive, ready};
+use super::{Archive, ready_queue};
 use agent_core::time::WallTime;
 use agent_core::view::Recoverable;
 use agent_ports::wall_time::now;
-use repository::{Catalogue, Error, GapSearch, Inventory, Line, readable_backups, windows};
+use repository::{BackupMetadata, Error, GapSearch, Inventory, IncarnationKey, readable_backups, windows};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 /// The minimum interval between two reports.
-const EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between two searches for gaps.
-const HOLES_EVERY: Duration = Duration::from_secs(60);
+const GAP_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The time between two attempts to open the repositories of an idle node.
 const KEYS_EVERY: Duration = Duration::from_secs(10);
-const BACKUPS_SHOWN: usize = 32;
+const MAX_REPORTED_BACKUPS: usize = 32;
 
 /// Updates the report until the archive is dropped. A slow listing is repeated less often, so its share of the time is
 /// bounded.
@@ -32,11 +32,11 @@ async fn report_keys(archive: Weak<Archive>) {
     while let Some(archive) = archive.upgrade() {
         // Data that is about to be replaced must not create an incarnation.
         let own = archive.source.identity().map(|(system_id, _)| system_id);
-        let mut pause = EVERY;
-        if let Some(system_id) = own.filter(|_| own == (archive.sight)().system_id) {
+        let mut pause = REPORT_INTERVAL;
+        if let Some(system_id) = own.filter(|_| own == (archive.view)().system_id) {
             archive
-                .doors
-                .usable(&Line::new(&archive.config.cluster, system_id))
+                .repository_set
+                .usable(&IncarnationKey::new(&archive.config.cluster, system_id))
                 .await;
             pause = KEYS_EVERY;
         }
@@ -48,23 +48,23 @@ async fn report_keys(archive: Weak<Archive>) {
 async fn report_backlog(archive: Weak<Archive>) {
     while let Some(archive) = archive.upgrade() {
         let (data_dir, begun) = (archive.config.data_dir.clone(), Instant::now());
-        if let Ok(waiting) = tokio::task::spawn_blocking(move || ready::ready(&data_dir)).await {
-            let oldest = ready::oldest(&waiting, now());
-            let tally = archive.pusher.tally();
+        if let Ok(waiting) = tokio::task::spawn_blocking(move || ready_queue::ready_files(&data_dir)).await {
+            let oldest = ready_queue::oldest(&waiting, now());
+            let counters = archive.pusher.counters();
             archive.reports.send_modify(|report| {
                 report.ready = waiting.len() as u64;
                 report.oldest_ready_ms =
                     oldest.map(|(_, age)| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-                report.archived = tally.archived;
-                report.failed = tally.failed;
-                report.quarantined = tally.quarantined;
-                report.damaged = tally.damaged;
-                report.given_up = tally.given_up;
-                report.lacks_key = archive.doors.lacks_key();
+                report.archived = counters.archived;
+                report.failed = counters.failed;
+                report.quarantined = counters.quarantined;
+                report.damaged = counters.damaged;
+                report.given_up = counters.discarded;
+                report.lacks_key = archive.repository_set.lacks_key();
             });
         }
         drop(archive);
-        tokio::time::sleep((10 * begun.elapsed()).clamp(EVERY, 10 * EVERY)).await;
+        tokio::time::sleep((10 * begun.elapsed()).clamp(REPORT_INTERVAL, 10 * REPORT_INTERVAL)).await;
     }
 }
 
@@ -73,59 +73,59 @@ async fn report_gaps(archive: Weak<Archive>) {
     let mut searches = BTreeMap::new();
     let mut last_backup = 0;
     while let Some(archive) = archive.upgrade() {
-        let sight = (archive.sight)();
-        if std::mem::replace(&mut last_backup, sight.last_backup_event) != last_backup {
+        let view = (archive.view)();
+        if std::mem::replace(&mut last_backup, view.last_backup_event) != last_backup {
             due = None;
         }
-        if !sight.holds {
+        if !view.is_holder {
             due = None;
             archive
                 .reports
                 .send_if_modified(|report| report.missing_segments.take().is_some());
         } else if due.is_none_or(|due| Instant::now() >= due) {
             let begun = Instant::now();
-            if let Some((missing, recoverable)) = search(&archive, &mut searches).await {
+            if let Some((missing, recoverable)) = search_gaps(&archive, &mut searches).await {
                 archive.reports.send_modify(|report| {
                     report.missing_segments = Some(missing);
                     report.recoverable = recoverable;
                 });
             }
-            due = Some(Instant::now() + HOLES_EVERY.max(200 * begun.elapsed()));
+            due = Some(Instant::now() + GAP_SEARCH_INTERVAL.max(200 * begun.elapsed()));
         }
         drop(archive);
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }
 
 /// Returns the number of missing segments in all reachable repositories, and the recoverable period of the first that
 /// has one.
-async fn search(
+async fn search_gaps(
     archive: &Archive,
     searches: &mut BTreeMap<String, GapSearch>,
 ) -> Option<(u64, Option<Recoverable>)> {
-    let line = archive.line().ok()?;
+    let incarnation = archive.incarnation_key().ok()?;
     let segment_bytes = archive.source.segment_bytes()?;
     let mut found: Option<(u64, Option<Recoverable>)> = None;
-    for opened in archive.doors.usable(&line).await.0 {
+    for opened in archive.repository_set.usable(&incarnation).await.0 {
         let search = searches
-            .entry(format!("{}/{line}", opened.plain.id()))
+            .entry(format!("{}/{incarnation}", opened.plain.id()))
             .or_default();
         let listed = async {
-            let (backups, _) = readable_backups(&opened.plain, &line).await?;
+            let (backups, _) = readable_backups(&opened.plain, &incarnation).await?;
             Ok::<_, Error>((
                 backups,
-                search.inventory(&opened.plain, &line, segment_bytes).await?,
+                search.inventory(&opened.plain, &incarnation, segment_bytes).await?,
             ))
         };
         match listed.await {
-            Ok((backups, there)) => {
+            Ok((backups, archived)) => {
                 let (missing, recoverable) = found.get_or_insert_default();
-                *missing += there
-                    .holes_to_report(&backups)
+                *missing += archived
+                    .reportable_gaps(&backups)
                     .iter()
-                    .map(|hole| hole.segments)
+                    .map(|gap| gap.segments)
                     .sum::<u64>();
-                *recoverable = recoverable.take().or_else(|| latest_period(&backups, &there));
+                *recoverable = recoverable.take().or_else(|| latest_period(&backups, &archived));
             }
             Err(error) => tracing::warn!(%error, "could not check the WAL archive for gaps"),
         }
@@ -133,14 +133,14 @@ async fn search(
     found
 }
 
-fn latest_period(backups: &[Catalogue], there: &Inventory) -> Option<Recoverable> {
-    let window = windows(backups, there)
+fn latest_period(backups: &[BackupMetadata], archived: &Inventory) -> Option<Recoverable> {
+    let window = windows(backups, archived)
         .into_iter()
         .max_by_key(|window| (window.timeline, window.from_ms))?;
     let time = |ms: i64| WallTime(ms.unsigned_abs());
     let inside = backups.iter().filter(|entry| window.backups.contains(&entry.id));
     let mut ends: Vec<WallTime> = inside.map(|entry| time(entry.ended_ms)).collect();
-    ends.drain(..ends.len().saturating_sub(BACKUPS_SHOWN));
+    ends.drain(..ends.len().saturating_sub(MAX_REPORTED_BACKUPS));
     Some(Recoverable {
         from: time(window.from_ms),
         to: window.to_ms.map(|to| time(to.max(window.from_ms))),

@@ -1,30 +1,30 @@
 //! Converts the state of the scheduled jobs into the reply for `pgctl`.
 
-use agent_core::cluster::{ClusterState, DutyKind, DutyOutcome, DutyRecord};
+use agent_core::cluster::{ClusterState, JobKind, JobOutcome, JobRecord};
 use agent_core::schedule::Schedule;
 use agent_core::time::WallTime;
 use proto::archive::{RunningWork, ScheduleReply, ScheduledWork, WorkRecord};
 
 /// Returns each job's schedule and state, and its next due time after `now`.
-pub(super) fn shown(state: &ClusterState, now: WallTime) -> ScheduleReply {
-    let work = DutyKind::ALL.into_iter().map(|kind| {
+pub(super) fn schedule_reply(state: &ClusterState, now: WallTime) -> ScheduleReply {
+    let work = JobKind::ALL.into_iter().map(|kind| {
         let schedule = kind.schedule(&state.settings);
         let next = Schedule::parse(schedule).ok().flatten();
-        let running = state.duties.running.get(&kind).map(|duty| RunningWork {
-            id: duty.id.clone(),
-            node: state.name_of(duty.node),
-            attempt: duty.attempt,
-            due_unix_ms: duty.due.0,
-            claimed_at_unix_ms: duty.claimed_at.0,
+        let running = state.duties.running.get(&kind).map(|job| RunningWork {
+            id: job.id.clone(),
+            node: state.name_of(job.node),
+            attempt: job.attempt,
+            due_unix_ms: job.due.0,
+            claimed_at_unix_ms: job.claimed_at.0,
         });
         ScheduledWork {
             kind: kind.name().to_owned(),
             schedule: schedule.to_owned(),
             next_due_unix_ms: next.and_then(|next| next.next_after(now.0)),
             running,
-            last_done: state.duties.last_done.get(&kind).map(record),
+            last_done: state.duties.last_done.get(&kind).map(to_work_record),
             full_every: match kind {
-                DutyKind::Backup => state.settings.backup_full_every,
+                JobKind::Backup => state.settings.backup_full_every,
                 _ => 0,
             },
             ..Default::default()
@@ -32,17 +32,17 @@ pub(super) fn shown(state: &ClusterState, now: WallTime) -> ScheduleReply {
     });
     ScheduleReply {
         work: work.collect(),
-        records: state.duties.records.iter().map(record).collect(),
+        records: state.duties.records.iter().map(to_work_record).collect(),
     }
 }
 
-fn record(record: &DutyRecord) -> WorkRecord {
+fn to_work_record(record: &JobRecord) -> WorkRecord {
     let outcome = match record.outcome {
-        DutyOutcome::Done => "done",
-        DutyOutcome::Failed => "failed",
-        DutyOutcome::Lost => "lost",
-        DutyOutcome::Skipped => "skipped",
-        DutyOutcome::Alarm => "alarm",
+        JobOutcome::Done => "done",
+        JobOutcome::Failed => "failed",
+        JobOutcome::Lost => "lost",
+        JobOutcome::Skipped => "skipped",
+        JobOutcome::Alarm => "alarm",
     };
     WorkRecord {
         kind: record.kind.name().to_owned(),

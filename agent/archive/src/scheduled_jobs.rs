@@ -1,10 +1,10 @@
 //! Runs the scheduled jobs that are assigned to this node, and reports their results.
 
-use super::backups::{self, Claimed};
-use super::maintenance::{self, Read};
-use super::{Archive, drill, dumps, increments};
+use super::backups::{self, ScheduledBackup};
+use super::maintenance::{self, VerifyOutcome};
+use super::{Archive, drill, dumps, incremental};
 use agent_core::cluster::{
-    ClusterState, Command, Drilled, Duty, DutyChange, DutyKind, DutyOutcome, DutyRecord, JobStep,
+    ClusterState, Command, DrilledBackup, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, JobStep,
     ProcedureKey, ProcedureKind, StepError, next_job_step,
 };
 use agent_core::time::WallTime;
@@ -16,36 +16,36 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 /// The timeout of one attempt to commit a command.
-const PROPOSAL: Duration = Duration::from_secs(5);
-const AGAIN: Duration = Duration::from_millis(500);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The result of a job, or its error.
-type Outcome = Result<Done, String>;
+type Outcome = Result<JobResult, String>;
 
 /// The result of a job that ran to completion.
 #[derive(Clone, Default)]
-pub(super) struct Done {
+pub(super) struct JobResult {
     pub text: String,
     /// The job found a problem, such as damaged objects.
     pub alarm: bool,
     /// For a drill, the backups that it restored.
-    pub drilled: Vec<Drilled>,
+    pub drilled: Vec<DrilledBackup>,
     /// For a backup, its ID if that differs from the job's.
     pub resumed: Option<String>,
 }
 
-impl From<String> for Done {
-    fn from(text: String) -> Done {
-        Done {
+impl From<String> for JobResult {
+    fn from(text: String) -> JobResult {
+        JobResult {
             text,
-            ..Done::default()
+            ..JobResult::default()
         }
     }
 }
 
 /// Executes the jobs of one kind on this node.
-pub(super) struct Jobs {
-    pub kind: DutyKind,
+pub(super) struct JobExecutor {
+    pub kind: JobKind,
     pub archive: Weak<Archive>,
     pub consensus: Arc<dyn Consensus>,
     pub incarnation: u64,
@@ -54,7 +54,7 @@ pub(super) struct Jobs {
     pub last: Mutex<Option<(String, Outcome)>>,
 }
 
-impl Jobs {
+impl JobExecutor {
     pub(super) async fn run(self) {
         let runner = Runner {
             executor: &self,
@@ -68,7 +68,7 @@ impl Jobs {
         &self,
         archive: &Arc<Archive>,
         state: &ClusterState,
-        job: &Duty,
+        job: &JobRun,
         step: JobStep,
     ) -> Outcome {
         let known = self.last().clone().filter(|(id, _)| *id == job.id);
@@ -80,7 +80,7 @@ impl Jobs {
                 tracing::info!(duty = job.id, attempt = job.attempt, "starting scheduled job");
                 // This result remains if the runner interrupts the job and it is still assigned to this node.
                 *self.last() = Some((job.id.clone(), Err("the role of this node changed".to_owned())));
-                let outcome = begin(archive, &self.consensus, &self.meters, state, job.clone()).await;
+                let outcome = start_job(archive, &self.consensus, &self.meters, state, job.clone()).await;
                 *self.last() = Some((job.id.clone(), outcome.clone()));
                 outcome
             }
@@ -92,7 +92,7 @@ impl Jobs {
     }
 }
 
-impl Executor for Jobs {
+impl Executor for JobExecutor {
     type Step = JobStep;
 
     fn next(&self, state: &ClusterState) -> Next<JobStep> {
@@ -122,27 +122,27 @@ impl Executor for Jobs {
             else {
                 return Ok(Then::Done);
             };
-            let _reported = Reported::new(&archive, &job.id);
+            let _reported = ReportedJob::new(&archive, &job.id);
             let outcome = self.outcome(&archive, state, job, step).await;
-            end(&self.consensus, state, job, outcome).await?;
+            report_result(&self.consensus, state, job, outcome).await?;
             Ok(Then::Done)
         })
     }
 }
 
 /// Lists a job in this node's reports, without which the coordinator reassigns it.
-struct Reported<'a>(&'a Archive, &'a str);
+struct ReportedJob<'a>(&'a Archive, &'a str);
 
-impl<'a> Reported<'a> {
-    fn new(archive: &'a Archive, id: &'a str) -> Reported<'a> {
+impl<'a> ReportedJob<'a> {
+    fn new(archive: &'a Archive, id: &'a str) -> ReportedJob<'a> {
         archive
             .reports
             .send_modify(|report| report.duties.push(id.to_owned()));
-        Reported(archive, id)
+        ReportedJob(archive, id)
     }
 }
 
-impl Drop for Reported<'_> {
+impl Drop for ReportedJob<'_> {
     fn drop(&mut self) {
         self.0
             .reports
@@ -150,73 +150,73 @@ impl Drop for Reported<'_> {
     }
 }
 
-fn begin(
+fn start_job(
     archive: &Arc<Archive>,
     consensus: &Arc<dyn Consensus>,
     meters: &Meters,
     state: &ClusterState,
-    duty: Duty,
+    job: JobRun,
 ) -> BoxFuture<'static, Outcome> {
     let archive = Arc::clone(archive);
-    match duty.kind {
-        DutyKind::Backup => {
+    match job.kind {
+        JobKind::Backup => {
             let rate = (state.settings.backup_rate_mb > 0)
                 .then(|| state.settings.backup_rate_mb.saturating_mul(1024));
-            let attempts = || state.duties.attempts_for(duty.kind, duty.due);
-            let order = state.duties.ordered.get(&duty.kind);
-            let extent = increments::scheduled(
+            let attempts = || state.duties.attempts_for(job.kind, job.due);
+            let request = state.duties.ordered.get(&job.kind);
+            let scope = incremental::scheduled_scope(
                 state.settings.backup_full_every,
-                order.is_some_and(|order| order.at == duty.due),
-                attempts().any(|record| record.outcome == DutyOutcome::Failed),
+                request.is_some_and(|request| request.at == job.due),
+                attempts().any(|record| record.outcome == JobOutcome::Failed),
             );
             let earlier = attempts().map(|record| record.id.clone()).collect();
-            let (seal_with, sealed) = (Arc::clone(consensus), duty.clone());
-            let claimed = Claimed {
-                earlier,
-                extent,
+            let (claim_consensus, claimed_job) = (Arc::clone(consensus), job.clone());
+            let claimed = ScheduledBackup {
+                earlier_attempts: earlier,
+                extent: scope,
                 meters: meters.clone(),
-                seal: Box::new(move || seal(Arc::clone(&seal_with), sealed.clone()).boxed()),
+                check_claim: Box::new(move || confirm_claim(Arc::clone(&claim_consensus), claimed_job.clone()).boxed()),
             };
             let records_id = state.level >= 3;
             async move {
-                let (id, text) = backups::claimed(archive, duty.id.clone(), rate, claimed).await?;
-                Ok(Done {
+                let (id, text) = backups::run_scheduled(archive, job.id.clone(), rate, claimed).await?;
+                Ok(JobResult {
                     text,
-                    resumed: Some(id).filter(|id| records_id && *id != duty.id),
-                    ..Done::default()
+                    resumed: Some(id).filter(|id| records_id && *id != job.id),
+                    ..JobResult::default()
                 })
             }
             .boxed()
         }
-        DutyKind::Drill => {
-            let turn = drill::turn(&archive, state);
+        JobKind::Drill => {
+            let rotation = drill::repository_rotation(&archive, state);
             async move {
-                let (text, drilled) = drill::scheduled(&archive, &duty.id, turn).await?;
-                Ok(Done {
+                let (text, drilled) = drill::run_scheduled(&archive, &job.id, rotation).await?;
+                Ok(JobResult {
                     text,
                     drilled,
-                    ..Done::default()
+                    ..JobResult::default()
                 })
             }
             .boxed()
         }
-        DutyKind::Dump => {
+        JobKind::Dump => {
             let names = state.settings.dump_databases.split(',');
             let names = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
             let keep = state.settings.dump_keep as usize;
             let jobs = state.settings.dump_jobs;
-            async move { Ok(dumps::claimed(archive, duty.id, names, keep, jobs).await?.into()) }.boxed()
+            async move { Ok(dumps::run_scheduled(archive, job.id, names, keep, jobs).await?.into()) }.boxed()
         }
-        DutyKind::Expire => async move { Ok(maintenance::expire_all(archive).await?.into()) }.boxed(),
-        DutyKind::Verify => {
+        JobKind::Expire => async move { Ok(maintenance::expire_all(archive).await?.into()) }.boxed(),
+        JobKind::Verify => {
             let percent = state.settings.verify_share_percent;
             async move {
-                Ok(match maintenance::verify_share(archive, percent).await? {
-                    Read::Whole(text) => text.into(),
-                    Read::Wrong(text) => Done {
+                Ok(match maintenance::verify_sample(archive, percent).await? {
+                    VerifyOutcome::Intact(text) => text.into(),
+                    VerifyOutcome::Damaged(text) => JobResult {
                         text,
                         alarm: true,
-                        ..Done::default()
+                        ..JobResult::default()
                     },
                 })
             }
@@ -226,52 +226,52 @@ fn begin(
 }
 
 /// Confirms through the cluster that the job is still assigned to this node. Its result counts from then on.
-async fn seal(consensus: Arc<dyn Consensus>, duty: Duty) -> Result<(), String> {
-    let command = Command::Duty(Box::new(DutyChange::Seal {
-        kind: duty.kind,
-        id: duty.id.clone(),
-        node: duty.node,
+async fn confirm_claim(consensus: Arc<dyn Consensus>, job: JobRun) -> Result<(), String> {
+    let command = Command::Duty(Box::new(JobCommand::Seal {
+        kind: job.kind,
+        id: job.id.clone(),
+        node: job.node,
     }));
     loop {
-        match consensus.propose(command.clone(), PROPOSAL).await {
+        match consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
             Ok(_) => return Ok(()),
             Err(ProposeError::Rejected(rejected)) => return Err(rejected.to_string()),
             Err(error) => {
                 tracing::warn!(%error, "could not confirm the job assignment with the cluster; retrying")
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Reports the result to the cluster.
-async fn end(
+async fn report_result(
     consensus: &Arc<dyn Consensus>,
     state: &ClusterState,
-    duty: &Duty,
+    job: &JobRun,
     outcome: Outcome,
 ) -> Result<(), StepError> {
     let ended = match &outcome {
-        Ok(done) if done.alarm => DutyOutcome::Alarm,
-        Ok(_) => DutyOutcome::Done,
-        Err(_) => DutyOutcome::Failed,
+        Ok(done) if done.alarm => JobOutcome::Alarm,
+        Ok(_) => JobOutcome::Done,
+        Err(_) => JobOutcome::Failed,
     };
-    let done = outcome.unwrap_or_else(Done::from);
-    let record = DutyRecord {
-        kind: duty.kind,
-        id: duty.id.clone(),
-        node: state.name_of(duty.node),
-        due: Some(duty.due),
-        attempt: duty.attempt,
-        began: duty.claimed_at,
+    let done = outcome.unwrap_or_else(JobResult::from);
+    let record = JobRecord {
+        kind: job.kind,
+        id: job.id.clone(),
+        node: state.name_of(job.node),
+        due: Some(job.due),
+        attempt: job.attempt,
+        began: job.claimed_at,
         ended: stamp(),
         outcome: ended,
         text: done.text,
         drilled: done.drilled,
         resumed: done.resumed,
     };
-    let command = Command::Duty(Box::new(DutyChange::End { record }));
-    match consensus.propose(command, PROPOSAL).await {
+    let command = Command::Duty(Box::new(JobCommand::End { record }));
+    match consensus.propose(command, PROPOSAL_TIMEOUT).await {
         Ok(_) | Err(ProposeError::Rejected(_)) => Ok(()),
         Err(error) => Err(StepError::retry(format!(
             "could not report the job's result: {error}"
@@ -280,14 +280,14 @@ async fn end(
 }
 
 /// Records a successful manual job in the cluster state.
-pub(super) async fn done_by_hand(
+pub(super) async fn record_manual_job(
     consensus: &Arc<dyn Consensus>,
-    kind: DutyKind,
+    kind: JobKind,
     id: &str,
-    done: Done,
+    done: JobResult,
     began_ms: u64,
 ) {
-    let record = DutyRecord {
+    let record = JobRecord {
         kind,
         id: id.to_owned(),
         node: consensus.state().name_of(consensus.node_id()),
@@ -295,13 +295,13 @@ pub(super) async fn done_by_hand(
         attempt: 1,
         began: WallTime(began_ms),
         ended: stamp(),
-        outcome: DutyOutcome::Done,
+        outcome: JobOutcome::Done,
         text: done.text,
         drilled: done.drilled,
         resumed: done.resumed,
     };
-    let command = Command::Duty(Box::new(DutyChange::End { record }));
-    if let Err(error) = consensus.propose(command, PROPOSAL).await {
+    let command = Command::Duty(Box::new(JobCommand::End { record }));
+    if let Err(error) = consensus.propose(command, PROPOSAL_TIMEOUT).await {
         tracing::warn!(%error, "could not report the manual job's result to the cluster");
     }
 }

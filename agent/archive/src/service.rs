@@ -1,15 +1,15 @@
 //! The archive's gRPC service, which `pgctl` and the other agents call.
 
 use super::backups::{self, Busy};
-use super::drill::{self, Evidence};
-use super::drill_choice::Which;
-use super::dumps::{self, Asked};
-use super::scheduled_jobs::{self, Done};
-use super::{Archive, discarded_wal, in_place, local, ready, schedule};
-use agent_core::cluster::DutyKind;
+use super::drill::{self, DrillResult};
+use super::drill_target::DrillTarget;
+use super::dumps::{self, DumpOptions};
+use super::scheduled_jobs::{self, JobResult};
+use super::{Archive, discarded_wal, restore_in_place, local_wal, ready_queue, schedule};
+use agent_core::cluster::JobKind;
 use agent_core::units::Size;
 use agent_ports::Consensus;
-use agent_ports::refusal::refuse;
+use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::{now, stamp};
 use proto::archive::archive_server::Archive as Wire;
 use proto::archive::{
@@ -26,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 /// The size of the chunks in which WAL is sent to a peer.
-const PIECE: usize = 256 << 10;
+const WAL_CHUNK_BYTES: usize = 256 << 10;
 
 /// Implements the service. `archive` is `None` if no repository is configured.
 pub struct ArchiveService {
@@ -41,8 +41,8 @@ impl ArchiveService {
     }
 
     /// Requests a backup as a scheduled job, on a node that the cluster chooses.
-    async fn order_backup(&self) -> Result<Response<ReceiverStream<Result<BackupProgress, Status>>>, Status> {
-        if !discarded_wal::order_backup(&self.consensus, "by an operator".to_owned()).await {
+    async fn request_backup(&self) -> Result<Response<ReceiverStream<Result<BackupProgress, Status>>>, Status> {
+        if !discarded_wal::request_full_backup(&self.consensus, "by an operator".to_owned()).await {
             return Err(refuse(
                 Code::Unavailable,
                 "no-raft-leader",
@@ -50,14 +50,14 @@ impl ArchiveService {
                 "Check \"pgctl status\".",
             ));
         }
-        let (tell, told) = mpsc::channel(1);
-        let ordered = BackupProgress {
+        let (sender, receiver) = mpsc::channel(1);
+        let accepted = BackupProgress {
             phase: "ordered".to_owned(),
             ..BackupProgress::default()
         };
         // The channel has capacity for this message.
-        let _ = tell.try_send(Ok(ordered));
-        Ok(Response::new(ReceiverStream::new(told)))
+        let _ = sender.try_send(Ok(accepted));
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
     fn archive(&self) -> Result<&Arc<Archive>, Status> {
@@ -74,7 +74,7 @@ impl ArchiveService {
 }
 
 /// Records a manual backup in the cluster state when it succeeds, even if its client has disconnected.
-async fn tell_of(mut progress: watch::Receiver<BackupProgress>, consensus: Arc<dyn Consensus>) {
+async fn record_manual_backup(mut progress: watch::Receiver<BackupProgress>, consensus: Arc<dyn Consensus>) {
     let began = stamp().0;
     let Ok(last) = progress
         .wait_for(|progress| progress.outcome.is_some())
@@ -89,14 +89,14 @@ async fn tell_of(mut progress: watch::Receiver<BackupProgress>, consensus: Arc<d
             Size(outcome.bytes),
             Size(outcome.stored_bytes)
         );
-        scheduled_jobs::done_by_hand(&consensus, DutyKind::Backup, &outcome.id, text.into(), began).await;
+        scheduled_jobs::record_manual_job(&consensus, JobKind::Backup, &outcome.id, text.into(), began).await;
     }
 }
 
 /// Validates an ID, which becomes part of object keys.
 fn check_id(id: &str) -> Result<(), Status> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    if (1..=60).contains(&id.len()) && id.chars().all(plain) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    if (1..=60).contains(&id.len()) && id.chars().all(is_allowed) {
         Ok(())
     } else {
         Err(Status::invalid_argument(
@@ -105,33 +105,33 @@ fn check_id(id: &str) -> Result<(), Status> {
     }
 }
 
-impl From<Evidence> for DrillOutcome {
-    fn from(found: Evidence) -> DrillOutcome {
+impl From<DrillResult> for DrillOutcome {
+    fn from(result: DrillResult) -> DrillOutcome {
         DrillOutcome {
-            succeeded: found.succeeded,
-            error: found.error,
-            id: found.id,
-            node: found.node,
-            backup: found.backup,
-            timeline: found.timeline,
-            target_lsn: found.target_lsn,
-            expected_lsn: found.expected_lsn,
-            reached_lsn: found.reached_lsn,
-            restore_ms: found.restore_ms,
-            recovery_ms: found.recovery_ms,
-            checks_ms: found.checks_ms,
-            bytes: found.bytes,
-            wal_segments: found.wal_segments,
-            verified: found.verified,
-            amcheck: found.amcheck,
-            newest_epoch: found.newest_epoch,
-            newest_epoch_at: found.newest_epoch_at,
-            query_rows: found.query_rows,
-            warnings: found.warnings,
-            repository: found.repository,
-            which: found.which,
-            canary_unix_ms: found.canary_unix_ms,
-            reached_unix_ms: found.reached_unix_ms,
+            succeeded: result.succeeded,
+            error: result.error,
+            id: result.id,
+            node: result.node,
+            backup: result.backup,
+            timeline: result.timeline,
+            target_lsn: result.target_lsn,
+            expected_lsn: result.expected_lsn,
+            reached_lsn: result.reached_lsn,
+            restore_ms: result.restore_ms,
+            recovery_ms: result.recovery_ms,
+            checks_ms: result.checks_ms,
+            bytes: result.bytes,
+            wal_segments: result.wal_segments,
+            verified: result.verified,
+            amcheck: result.amcheck,
+            newest_epoch: result.newest_epoch,
+            newest_epoch_at: result.newest_epoch_at,
+            query_rows: result.query_rows,
+            warnings: result.warnings,
+            repository: result.repository,
+            which: result.which,
+            canary_unix_ms: result.canary_unix_ms,
+            reached_unix_ms: result.reached_unix_ms,
         }
     }
 }
@@ -153,13 +153,13 @@ impl Wire for ArchiveService {
         } = request.into_inner();
         let archive = self.archive()?;
         if order {
-            return self.order_backup().await;
+            return self.request_backup().await;
         }
         check_id(&id)?;
         let rate = (max_rate_kb > 0).then_some(max_rate_kb);
         let begin = || {
             let progress = backups::begin(archive, &id, rate, incremental, resume);
-            tokio::spawn(tell_of(progress.clone(), Arc::clone(&self.consensus)));
+            tokio::spawn(record_manual_backup(progress.clone(), Arc::clone(&self.consensus)));
             progress
         };
         let mut progress = archive.backups.join_or_begin(&id, begin).map_err(|Busy { id }| {
@@ -171,40 +171,40 @@ impl Wire for ArchiveService {
                 "Wait for the running backup to finish.",
             )
         })?;
-        let (tell, told) = mpsc::channel(4);
+        let (sender, receiver) = mpsc::channel(4);
         tokio::spawn(async move {
             loop {
                 let now = progress.borrow_and_update().clone();
                 let last = now.outcome.is_some();
-                if tell.send(Ok(now)).await.is_err() || last {
+                if sender.send(Ok(now)).await.is_err() || last {
                     return;
                 }
                 tokio::select! {
-                    () = tell.closed() => return,
+                    () = sender.closed() => return,
                     changed = progress.changed() => if changed.is_err() { return },
                 }
             }
         });
-        Ok(Response::new(ReceiverStream::new(told)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<ArchiveStatus>, Status> {
         let archive = self.archive()?;
         let data_dir = archive.config.data_dir.clone();
-        let waiting = tokio::task::spawn_blocking(move || ready::ready(&data_dir))
+        let waiting = tokio::task::spawn_blocking(move || ready_queue::ready_files(&data_dir))
             .await
             .map_err(|error| Status::internal(error.to_string()))?;
-        let oldest = ready::oldest(&waiting, now());
-        let tally = archive.pusher.tally();
-        let (last_archived, last_archived_at) = tally.last_archived.unzip();
-        let (last_error, last_error_at) = tally.last_error.unzip();
-        let fetched = archive.fetcher.tally();
+        let oldest = ready_queue::oldest(&waiting, now());
+        let counters = archive.pusher.counters();
+        let (last_archived, last_archived_at) = counters.last_archived.unzip();
+        let (last_error, last_error_at) = counters.last_error.unzip();
+        let fetched = archive.fetcher.counters();
         let (last_fetched, last_fetched_at) = fetched.last.unzip();
         let repositories = archive
-            .doors
-            .shown()
+            .repository_set
+            .rows()
             .into_iter()
-            .map(|(name, id, trouble)| RepositoryStatus { name, id, trouble });
+            .map(|(name, id, last_failure)| RepositoryStatus { name, id, trouble: last_failure });
         Ok(Response::new(ArchiveStatus {
             node: archive.config.node.clone(),
             repositories: repositories.collect(),
@@ -215,10 +215,10 @@ impl Wire for ArchiveService {
             last_archived_at_unix_ms: last_archived_at,
             last_error: last_error.unwrap_or_default(),
             last_error_at_unix_ms: last_error_at,
-            archived: tally.archived,
-            already_there: tally.already_there,
-            failed: tally.failed,
-            quarantined: tally.quarantined,
+            archived: counters.archived,
+            already_there: counters.already_archived,
+            failed: counters.failed,
+            quarantined: counters.quarantined,
             fetched_from_peers: fetched.from_peers,
             fetched_from_repositories: fetched.from_repositories,
             last_fetched: last_fetched.unwrap_or_default(),
@@ -234,8 +234,8 @@ impl Wire for ArchiveService {
     ) -> Result<Response<SwitchWalReply>, Status> {
         let source = &self.archive()?.source;
         if request.into_inner().checkpoint {
-            let made = source.checkpoint().await;
-            made.map_err(|error| Status::new(Code::FailedPrecondition, error))?;
+            let result = source.checkpoint().await;
+            result.map_err(|error| Status::new(Code::FailedPrecondition, error))?;
         }
         let lsn = source.switch_wal().await;
         let lsn = lsn.map_err(|error| Status::new(Code::FailedPrecondition, error))?;
@@ -246,8 +246,8 @@ impl Wire for ArchiveService {
         &self,
         request: Request<RestoreClusterRequest>,
     ) -> Result<Response<RestoreClusterReply>, Status> {
-        let answered = in_place::answer(self.archive.as_ref(), &self.consensus, request.into_inner());
-        answered.await.map(Response::new)
+        let reply = restore_in_place::handle_request(self.archive.as_ref(), &self.consensus, request.into_inner());
+        reply.await.map(Response::new)
     }
 
     type DrillStream = ReceiverStream<Result<DrillProgress, Status>>;
@@ -256,9 +256,9 @@ impl Wire for ArchiveService {
         let DrillRequest { id, random } = request.into_inner();
         let archive = Arc::clone(self.archive()?);
         check_id(&id)?;
-        let which = if random { Which::Older } else { Which::Newest };
-        let turn = drill::turn(&archive, &self.consensus.state());
-        let (tell, told) = mpsc::channel(8);
+        let target = if random { DrillTarget::Older } else { DrillTarget::Newest };
+        let rotation = drill::repository_rotation(&archive, &self.consensus.state());
+        let (sender, receiver) = mpsc::channel(8);
         let consensus = Arc::clone(&self.consensus);
         let begun = Instant::now();
         let elapsed = move || u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -273,31 +273,31 @@ impl Wire for ArchiveService {
                     ..Default::default()
                 };
                 // Progress messages are dropped rather than waited for.
-                let _ = tell.try_send(Ok(progress));
+                let _ = sender.try_send(Ok(progress));
             };
-            let evidence = tokio::select! {
-                evidence = drill::run(&archive, &id, which, &turn, phase) => evidence,
-                () = tell.closed() => return,
+            let result = tokio::select! {
+                result = drill::run(&archive, &id, target, &rotation, phase) => result,
+                () = sender.closed() => return,
             };
-            if evidence.succeeded {
-                let done = Done {
-                    text: evidence.in_words(),
-                    drilled: vec![evidence.drilled()],
-                    ..Done::default()
+            if result.succeeded {
+                let done = JobResult {
+                    text: result.summary(),
+                    drilled: vec![result.to_record()],
+                    ..JobResult::default()
                 };
-                let began = evidence.began_unix_ms;
-                scheduled_jobs::done_by_hand(&consensus, DutyKind::Drill, &id, done, began).await;
+                let began = result.began_unix_ms;
+                scheduled_jobs::record_manual_job(&consensus, JobKind::Drill, &id, done, began).await;
             }
-            let phase = if evidence.succeeded { "done" } else { "failed" };
+            let phase = if result.succeeded { "done" } else { "failed" };
             let last = DrillProgress {
                 phase: phase.to_owned(),
                 elapsed_ms: elapsed(),
-                outcome: Some(evidence.into()),
+                outcome: Some(result.into()),
                 ..Default::default()
             };
-            let _ = tell.send(Ok(last)).await;
+            let _ = sender.send(Ok(last)).await;
         });
-        Ok(Response::new(ReceiverStream::new(told)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
     type CreateDumpStream = ReceiverStream<Result<DumpProgress, Status>>;
@@ -315,7 +315,7 @@ impl Wire for ArchiveService {
         } = request.into_inner();
         check_id(&id)?;
         let archive = Arc::clone(self.archive()?);
-        let asked = Asked {
+        let options = DumpOptions {
             id,
             databases,
             globals,
@@ -323,21 +323,21 @@ impl Wire for ArchiveService {
             keep_until_ms: keep_until_unix_ms,
             jobs: jobs.min(16),
         };
-        let (tell, told) = mpsc::channel(4);
+        let (sender, receiver) = mpsc::channel(4);
         let handle = archive.runtime.handle().cloned();
         let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
         handle.spawn(async move {
-            let gone = tell.clone();
+            let client = sender.clone();
             tokio::select! {
-                () = dumps::run(&archive, asked, tell) => {}
-                () = gone.closed() => {}
+                () = dumps::run(&archive, options, sender) => {}
+                () = client.closed() => {}
             }
         });
-        Ok(Response::new(ReceiverStream::new(told)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
     async fn schedule(&self, _: Request<ScheduleRequest>) -> Result<Response<ScheduleReply>, Status> {
-        Ok(Response::new(schedule::shown(&self.consensus.state(), stamp())))
+        Ok(Response::new(schedule::schedule_reply(&self.consensus.state(), stamp())))
     }
 
     type FetchWalStream = ReceiverStream<Result<WalPiece, Status>>;
@@ -348,39 +348,39 @@ impl Wire for ArchiveService {
     ) -> Result<Response<Self::FetchWalStream>, Status> {
         let FetchWalRequest { cluster_id, name } = request.into_inner();
         let archive = self.archive()?;
-        if cluster_id.is_empty() || cluster_id != (archive.sight)().cluster_id {
+        if cluster_id.is_empty() || cluster_id != (archive.view)().cluster_id {
             return Err(Status::permission_denied(
                 "the agent belongs to a different cluster",
             ));
         }
         let name = WalName::parse(&name).ok_or_else(|| Status::invalid_argument("invalid WAL file name"))?;
-        let not_here = || {
+        let not_found = || {
             Status::not_found(format!(
                 "WAL file \"{name}\" is missing or incomplete on this node"
             ))
         };
-        let (system_id, _) = archive.source.identity().ok_or_else(not_here)?;
-        let gift = Arc::clone(&archive.gifts).acquire_owned().await;
-        let gift = gift.map_err(|error| Status::unavailable(error.to_string()))?;
+        let (system_id, _) = archive.source.identity().ok_or_else(not_found)?;
+        let permit = Arc::clone(&archive.peer_transfers).acquire_owned().await;
+        let permit = permit.map_err(|error| Status::unavailable(error.to_string()))?;
         let data_dir = archive.config.data_dir.clone();
-        let reading = tokio::task::spawn_blocking(move || local::to_give(&data_dir, name, system_id));
+        let reading = tokio::task::spawn_blocking(move || local_wal::read_for_peer(&data_dir, name, system_id));
         let found = reading
             .await
             .map_err(|error| Status::internal(error.to_string()))?;
-        let (content, hash) = found.ok_or_else(not_here)?;
-        let (tell, told) = mpsc::channel(2);
+        let (content, hash) = found.ok_or_else(not_found)?;
+        let (sender, receiver) = mpsc::channel(2);
         tokio::spawn(async move {
-            let _gift = gift;
-            for (index, piece) in content.chunks(PIECE).enumerate() {
-                let piece = WalPiece {
-                    content: piece.to_vec(),
+            let _permit = permit;
+            for (index, chunk) in content.chunks(WAL_CHUNK_BYTES).enumerate() {
+                let chunk = WalPiece {
+                    content: chunk.to_vec(),
                     hash: if index == 0 { hash.clone() } else { String::new() },
                 };
-                if tell.send(Ok(piece)).await.is_err() {
+                if sender.send(Ok(chunk)).await.is_err() {
                     return;
                 }
             }
         });
-        Ok(Response::new(ReceiverStream::new(told)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }

@@ -3,7 +3,7 @@
 
 use super::fetch::{FetchError, Fetcher};
 use super::push::Pusher;
-use super::recovering::Recovering;
+use super::recovery_wal::RecoveryWalSource;
 use repository::WalName;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-const QUESTION_MAX: u64 = 4096;
+const MAX_REQUEST_BYTES: u64 = 4096;
 /// How long a client may take to send its request.
-const ASK: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for a reply, which is shorter than the timeout of `pgctl-wal`.
-const ANSWER: Duration = Duration::from_secs(70);
-const AGAIN: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(70);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the socket's directory may be missing after startup before a warning is logged.
 const DIRECTORY_GRACE: Duration = Duration::from_secs(60);
 
@@ -26,9 +26,9 @@ pub(super) async fn serve(
     owner: (u32, u32),
     pusher: Arc<Pusher>,
     fetcher: Arc<Fetcher>,
-    recovering: Arc<Recovering>,
+    recovering: Arc<RecoveryWalSource>,
 ) {
-    let mut told = false;
+    let mut warned = false;
     let started = tokio::time::Instant::now();
     let listener = loop {
         match listen(&path, owner) {
@@ -36,11 +36,11 @@ pub(super) async fn serve(
             Err(error) => {
                 let expected =
                     error.kind() == std::io::ErrorKind::NotFound && started.elapsed() < DIRECTORY_GRACE;
-                if !told && !expected {
-                    told = true;
+                if !warned && !expected {
+                    warned = true;
                     tracing::warn!(socket = %path.display(), %error, "could not listen on the WAL archiving socket; retrying");
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     };
@@ -59,16 +59,16 @@ pub(super) async fn serve(
                 let (pusher, fetcher) = (Arc::clone(&pusher), Arc::clone(&fetcher));
                 let recovering = Arc::clone(&recovering);
                 tokio::spawn(async move {
-                    let answering = answer(stream, &pusher, &fetcher, &recovering);
-                    let answered = tokio::time::timeout(ANSWER, answering).await;
-                    if let Ok(Err(error)) = answered {
+                    let handling = handle_connection(stream, &pusher, &fetcher, &recovering);
+                    let result = tokio::time::timeout(REPLY_TIMEOUT, handling).await;
+                    if let Ok(Err(error)) = result {
                         tracing::debug!(%error, "lost connection to pgctl-wal");
                     }
                 });
             }
             Err(error) => {
                 tracing::warn!(%error, "could not accept connection from pgctl-wal");
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -85,20 +85,20 @@ fn listen(path: &Path, owner: (u32, u32)) -> std::io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn answer(
+async fn handle_connection(
     stream: UnixStream,
     pusher: &Arc<Pusher>,
     fetcher: &Arc<Fetcher>,
-    recovering: &Recovering,
+    recovering: &RecoveryWalSource,
 ) -> std::io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut line = String::new();
-    let mut limited = BufReader::new(reader.take(QUESTION_MAX));
-    let asked = tokio::time::timeout(ASK, limited.read_line(&mut line)).await;
-    asked.map_err(|_| std::io::Error::other("timed out waiting for a request"))??;
-    let question = line.trim_end_matches('\n');
-    let said = match question.split_once(' ') {
-        Some(("push", _)) if recovering.is_on() => {
+    let mut limited = BufReader::new(reader.take(MAX_REQUEST_BYTES));
+    let read = tokio::time::timeout(REQUEST_TIMEOUT, limited.read_line(&mut line)).await;
+    read.map_err(|_| std::io::Error::other("timed out waiting for a request"))??;
+    let request = line.trim_end_matches('\n');
+    let reply = match request.split_once(' ') {
+        Some(("push", _)) if recovering.is_active() => {
             "WAL archiving is suspended until the in-place restore on this node is committed".to_owned()
         }
         Some(("push", path)) => match pusher.push(path).await {
@@ -106,13 +106,13 @@ async fn answer(
             Err(error) => error.to_string(),
         },
         Some((verb @ ("get" | "follow"), name)) => {
-            let said = |error: Arc<FetchError>| error.to_string();
+            let reply = |error: Arc<FetchError>| error.to_string();
             let outcome = match WalName::parse(name) {
                 None => Ok(None),
                 Some(name) => match recovering.fetch(name).await {
-                    Some(by_order) => by_order,
-                    None if verb == "get" => fetcher.exactly(name).await.map_err(said),
-                    None => fetcher.follow(name).await.map_err(said),
+                    Some(from_plan) => from_plan,
+                    None if verb == "get" => fetcher.fetch_for_rewind(name).await.map_err(reply),
+                    None => fetcher.fetch_for_standby(name).await.map_err(reply),
                 },
             };
             match outcome {
@@ -128,7 +128,7 @@ async fn answer(
         }
         _ => "unrecognized request: pgctl-wal and pgctl-agent have different versions".to_owned(),
     };
-    let one_line = said.replace(['\n', '\r'], " ");
+    let one_line = reply.replace(['\n', '\r'], " ");
     writer.write_all(format!("{one_line}\n").as_bytes()).await?;
     writer.shutdown().await
 }

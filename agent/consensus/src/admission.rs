@@ -4,7 +4,7 @@
 //! ID. An agent without its state therefore gets a new ID even if its name is known, and only if no other agent is
 //! running under the old ID.
 
-use super::node::{Node, Refusal, wall_time};
+use super::node::{Node, ProposalFailure, wall_time};
 use super::removal;
 use super::wire;
 use agent_core::cluster::{Applied, Command, Member};
@@ -12,37 +12,37 @@ use agent_core::ids::{NodeId, RequestId};
 use proto::peer::{Admission, HelloRequest, JoinReply, JoinRequest, join_reply};
 use std::time::Duration;
 
-const HELLO_DEADLINE: Duration = Duration::from_secs(2);
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers a join request. This node must be the Raft leader.
 pub(super) async fn admit(node: &Node, request: &JoinRequest) -> JoinReply {
-    let answer = match decide(node, request).await {
-        Ok(number) => join_reply::Answer::Admitted(Admission {
+    let answer = match assign_node_id(node, request).await {
+        Ok(node_id) => join_reply::Answer::Admitted(Admission {
             cluster_id: node.identity.cluster_id.clone(),
-            node_id: number.0,
+            node_id: node_id.0,
         }),
-        Err(Refusal::Rejected(rejected)) => join_reply::Answer::Refused(rejected.to_string()),
+        Err(ProposalFailure::Rejected(rejected)) => join_reply::Answer::Refused(rejected.to_string()),
         Err(
-            Refusal::NotLeader { detail, .. } | Refusal::Unknown { detail } | Refusal::Stopped { detail },
+            ProposalFailure::NotLeader { detail, .. } | ProposalFailure::Unknown { detail } | ProposalFailure::Stopped { detail },
         ) => join_reply::Answer::Later(detail),
     };
     JoinReply { answer: Some(answer) }
 }
 
-async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
+async fn assign_node_id(node: &Node, request: &JoinRequest) -> Result<NodeId, ProposalFailure> {
     let member: Member = wire::from_json(&request.member, "member")
-        .map_err(|error| Refusal::conflict("unreadable", error.to_string()))?;
+        .map_err(|error| ProposalFailure::conflict("unreadable", error.to_string()))?;
     if member.http.is_empty() {
         // The HTTP address is required, because an empty one marks a node ID as unclaimed.
-        return Err(Refusal::conflict(
+        return Err(ProposalFailure::conflict(
             "no-http-address",
             format!("node \"{}\" did not report its HTTP address", member.name),
         ));
     }
     let state = node.view.state();
     if request.feature_level < state.level {
-        return Err(Refusal::conflict(
+        return Err(ProposalFailure::conflict(
             "agent-too-old",
             format!(
                 "agent of node \"{}\" is too old for cluster \"{}\": it supports feature level {}, but \
@@ -55,8 +55,8 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
             ),
         ));
     }
-    let Some((number, known)) = state.member_named(&member.name) else {
-        return Err(Refusal::conflict(
+    let Some((node_id, existing)) = state.member_named(&member.name) else {
+        return Err(ProposalFailure::conflict(
             "unknown-member",
             format!(
                 "cluster \"{}\" has no member \"{}\"; run \"pgctl member add {}\" first",
@@ -64,23 +64,23 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
             ),
         ));
     };
-    refuse_if_another_has_the_name(node, known, request.start_id).await?;
-    if is_waiting(node, number, known) {
+    check_name_is_free(node, existing, request.start_id).await?;
+    if is_unclaimed(node, node_id, existing) {
         // Recording the addresses marks the node ID as claimed.
-        node.propose_here(Command::AnnounceMember { node: number, member }, PROPOSE_DEADLINE)
+        node.propose_here(Command::AnnounceMember { node: node_id, member }, PROPOSE_TIMEOUT)
             .await?;
-        return Ok(number);
+        return Ok(node_id);
     }
-    tracing::warn!(name = member.name, old = %number, "member has lost its Raft state; assigning a new node ID");
+    tracing::warn!(name = member.name, old = %node_id, "member has lost its Raft state; assigning a new node ID");
     let command = Command::ReplaceMember {
         request: RequestId(format!("join-{}-{}", member.name, request.start_id)),
-        old: number,
+        old: node_id,
         member,
         at: wall_time(),
     };
-    match removal::leave_group_then(node, number, command, PROPOSE_DEADLINE).await? {
+    match removal::leave_group_then(node, node_id, command, PROPOSE_TIMEOUT).await? {
         Applied::Member { node: fresh } => Ok(fresh),
-        _ => Err(Refusal::conflict(
+        _ => Err(ProposalFailure::conflict(
             "request-reused",
             "request ID was already used for a different request",
         )),
@@ -89,33 +89,33 @@ async fn decide(node: &Node, request: &JoinRequest) -> Result<NodeId, Refusal> {
 
 /// Returns whether `pgctl member add` reserved the ID and no agent has claimed it yet. An agent claims it by announcing
 /// its addresses.
-fn is_waiting(node: &Node, number: NodeId, known: &Member) -> bool {
-    known.http.is_empty()
+fn is_unclaimed(node: &Node, node_id: NodeId, existing: &Member) -> bool {
+    existing.http.is_empty()
         && node
             .metrics()
             .membership_config
             .membership()
-            .get_node(&number.0)
+            .get_node(&node_id.0)
             .is_none()
 }
 
 /// Rejects the request if another agent is running under the member's name at its last known address. Also rejects it
 /// if that address does not respond, because such an agent cannot be ruled out.
-async fn refuse_if_another_has_the_name(node: &Node, known: &Member, start_id: u64) -> Result<(), Refusal> {
-    let (name, address) = (&known.name, &known.peer);
+async fn check_name_is_free(node: &Node, existing: &Member, start_id: u64) -> Result<(), ProposalFailure> {
+    let (name, address) = (&existing.name, &existing.peer);
     let hello = HelloRequest {
         cluster_name: node.cluster_name.clone(),
         from: node.identity.name.clone(),
     };
-    match node.channels.hello(address, hello, HELLO_DEADLINE).await {
-        Ok(told) if told.start_id == start_id => Ok(()),
+    match node.channels.hello(address, hello, HELLO_TIMEOUT).await {
+        Ok(reply) if reply.start_id == start_id => Ok(()),
         // The address now belongs to a different node.
-        Ok(told) if told.name != *name || told.cluster_name != node.cluster_name => Ok(()),
-        Ok(_) => Err(Refusal::conflict(
+        Ok(reply) if reply.name != *name || reply.cluster_name != node.cluster_name => Ok(()),
+        Ok(_) => Err(ProposalFailure::conflict(
             "name-in-use",
             format!("another agent is running as node \"{name}\" at {address}; node names must be unique"),
         )),
-        Err(error) => Err(Refusal::conflict(
+        Err(error) => Err(ProposalFailure::conflict(
             "old-agent-silent",
             format!(
                 "node \"{name}\" is already a member, and the Raft leader could not verify the identity \

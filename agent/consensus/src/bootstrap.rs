@@ -7,7 +7,7 @@
 
 use super::config::InitialMember;
 use super::identity::{FORMAT, Identity};
-use super::startup::Room;
+use super::startup::RpcContext;
 use super::wire;
 use agent_core::cluster::Member;
 use agent_core::ids::NodeId;
@@ -17,15 +17,15 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-const ADOPT_DEADLINE: Duration = Duration::from_secs(2);
-const AGAIN: Duration = Duration::from_millis(300);
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Creates the founder's identity for a new cluster of these members. The founder is the first of them.
 pub(super) fn new_identity(members: Vec<Member>) -> Identity {
     let founding_members: BTreeMap<NodeId, Member> = members
         .into_iter()
         .zip(1..)
-        .map(|(member, number)| (NodeId(number), member))
+        .map(|(member, node_id)| (NodeId(node_id), member))
         .collect();
     Identity {
         format: FORMAT,
@@ -41,14 +41,14 @@ pub(super) fn new_identity(members: Vec<Member>) -> Identity {
 }
 
 /// Assigns every other initial member its identity, and retries until all have accepted.
-pub(super) async fn adopt_others(room: &Room, identity: &Identity) {
+pub(super) async fn adopt_others(context: &RpcContext, identity: &Identity) {
     loop {
         let others = identity
             .founding_members
             .iter()
-            .filter(|(number, _)| **number != identity.node_id);
-        let asked = others.map(|(number, member)| adopt(room, identity, *number, member));
-        let missing: Vec<String> = futures::future::join_all(asked)
+            .filter(|(node_id, _)| **node_id != identity.node_id);
+        let requests = others.map(|(node_id, member)| adopt(context, identity, *node_id, member));
+        let missing: Vec<String> = futures::future::join_all(requests)
             .await
             .into_iter()
             .filter_map(Result::err)
@@ -56,23 +56,23 @@ pub(super) async fn adopt_others(room: &Room, identity: &Identity) {
         if missing.is_empty() {
             return;
         }
-        room.report(missing);
-        tokio::time::sleep(AGAIN).await;
+        context.set_wait_reasons(missing);
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn adopt(room: &Room, identity: &Identity, number: NodeId, member: &Member) -> Result<(), String> {
+async fn adopt(context: &RpcContext, identity: &Identity, node_id: NodeId, member: &Member) -> Result<(), String> {
     let request = AdoptRequest {
-        cluster_name: room.config.cluster_name.clone(),
+        cluster_name: context.config.cluster_name.clone(),
         cluster_id: identity.cluster_id.clone(),
-        node_id: number.0,
+        node_id: node_id.0,
         name: member.name.clone(),
-        members_hash: room.members_hash.clone(),
+        members_hash: context.members_hash.clone(),
         founding_members: wire::to_json(&identity.founding_members),
     };
-    let call = room
+    let call = context
         .channels
-        .call(&member.peer, ADOPT_DEADLINE, |mut peer| async move {
+        .call(&member.peer, ADOPT_TIMEOUT, |mut peer| async move {
             peer.adopt(request).await
         })
         .await;
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_tells_every_difference_of_two_lists() {
+    fn hash_distinguishes_different_member_lists() {
         let list = [member("n1", "a:1"), member("n2", "b:1")];
         let mut witness = list.clone();
         witness[1].witness = true;

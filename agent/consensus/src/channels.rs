@@ -1,7 +1,7 @@
 //! Connections to the other agents: one cached HTTP/2 connection per address.
 
-use agent_core::units::Span;
-use agent_ports::links::Connector;
+use agent_core::units::HumanDuration;
+use agent_ports::connections::Connector;
 use proto::peer::peer_client::PeerClient;
 use proto::peer::{HelloReply, HelloRequest};
 use std::collections::BTreeMap;
@@ -12,24 +12,24 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 /// The maximum size of a message between agents.
-pub const MESSAGE_MAX: usize = 256 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 256 << 20;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a call times out, a connection without a reply for this long is dropped. TCP backs off its retransmissions
 /// exponentially, while a new connection would get through immediately.
-const SILENCE: Duration = Duration::from_secs(1);
+const MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// The connection cache of one agent. Clones share it.
 #[derive(Clone)]
 pub struct PeerChannels {
     connector: Connector,
-    kept: Arc<Mutex<BTreeMap<String, Kept>>>,
+    cached: Arc<Mutex<BTreeMap<String, CachedChannel>>>,
 }
 
-struct Kept {
+struct CachedChannel {
     channel: Channel,
     /// When the connection was created or last delivered a reply.
-    alive: Instant,
+    last_reply: Instant,
 }
 
 /// The reason why a call failed.
@@ -42,7 +42,7 @@ pub enum CallError {
     #[error("{address} rejected the request: {detail}")]
     Refused { address: String, detail: String },
     /// The peer may have received the request.
-    #[error("{address} did not respond within {}", Span(*waited))]
+    #[error("{address} did not respond within {}", HumanDuration(*waited))]
     Timeout { address: String, waited: Duration },
     /// The peer may have received the request.
     #[error("connection to {address} was lost: {detail}")]
@@ -55,7 +55,7 @@ impl PeerChannels {
     pub fn new(connector: Connector) -> PeerChannels {
         PeerChannels {
             connector,
-            kept: Arc::default(),
+            cached: Arc::default(),
         }
     }
 
@@ -76,12 +76,12 @@ impl PeerChannels {
         let client = self.client(address)?;
         match tokio::time::timeout(deadline, call(client)).await {
             Ok(Ok(answer)) => {
-                self.heard_of(address);
+                self.record_reply(address);
                 Ok(answer.into_inner())
             }
-            Ok(Err(status)) => Err(failure(address, &status)),
+            Ok(Err(status)) => Err(to_call_error(address, &status)),
             Err(_) => {
-                self.suspect(address);
+                self.drop_if_silent(address);
                 Err(CallError::Timeout {
                     address: address.to_owned(),
                     waited: deadline,
@@ -106,9 +106,9 @@ impl PeerChannels {
     }
 
     fn client(&self, address: &str) -> Result<PeerClient<Channel>, CallError> {
-        let mut kept = self.lock();
-        let channel = match kept.get(address) {
-            Some(kept) => kept.channel.clone(),
+        let mut cached = self.lock();
+        let channel = match cached.get(address) {
+            Some(cached) => cached.channel.clone(),
             None => {
                 let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
                     CallError::Unreachable {
@@ -119,43 +119,43 @@ impl PeerChannels {
                 let channel = self
                     .connector
                     .connect_lazy(&endpoint.connect_timeout(CONNECT_TIMEOUT));
-                kept.insert(
+                cached.insert(
                     address.to_owned(),
-                    Kept {
+                    CachedChannel {
                         channel: channel.clone(),
-                        alive: Instant::now(),
+                        last_reply: Instant::now(),
                     },
                 );
                 channel
             }
         };
         Ok(PeerClient::new(channel)
-            .max_decoding_message_size(MESSAGE_MAX)
-            .max_encoding_message_size(MESSAGE_MAX))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    fn heard_of(&self, address: &str) {
-        if let Some(kept) = self.lock().get_mut(address) {
-            kept.alive = Instant::now();
+    fn record_reply(&self, address: &str) {
+        if let Some(cached) = self.lock().get_mut(address) {
+            cached.last_reply = Instant::now();
         }
     }
 
-    fn suspect(&self, address: &str) {
-        let mut kept = self.lock();
-        if kept
+    fn drop_if_silent(&self, address: &str) {
+        let mut cached = self.lock();
+        if cached
             .get(address)
-            .is_some_and(|kept| kept.alive.elapsed() > SILENCE)
+            .is_some_and(|cached| cached.last_reply.elapsed() > MAX_SILENCE)
         {
-            kept.remove(address);
+            cached.remove(address);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Kept>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, CachedChannel>> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn failure(address: &str, status: &Status) -> CallError {
+fn to_call_error(address: &str, status: &Status) -> CallError {
     let address = address.to_owned();
     let mut causes = vec![status.message().to_owned()];
     let mut source = std::error::Error::source(status);

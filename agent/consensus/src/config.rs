@@ -1,14 +1,14 @@
 //! The startup configuration of the consensus layer, and Raft's timing parameters.
 
-use agent_core::cluster::{Member, OtherSite, Settings};
+use agent_core::cluster::{Member, SourceSite, Settings};
 use agent_core::ids::NodeId;
 use agent_core::timing::Timing;
-use agent_ports::links::Connector;
+use agent_ports::connections::Connector;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The arguments of [`ConsensusRoom::open`](super::ConsensusRoom::open).
+/// The arguments of [`ConsensusStartup::open`](super::ConsensusRoom::open).
 #[derive(Debug, Clone)]
 pub struct StartConfig {
     /// The agent's state directory, which is created if missing. It holds `identity.json`, `raft.log` and
@@ -29,7 +29,7 @@ pub struct StartConfig {
     /// This node never bootstraps a cluster.
     pub join_only: bool,
     /// The source cluster, if this node bootstraps a standby cluster.
-    pub follows: Option<OtherSite>,
+    pub follows: Option<SourceSite>,
     /// Replaces the Raft timing that the cluster's lease timing implies. For tests.
     pub timing: Option<RaftTiming>,
     /// A random number that identifies this start of the agent, even if its state was lost or copied.
@@ -85,15 +85,15 @@ impl RaftTiming {
 
     /// Narrows the election timeout to this node's slot between `election_min` and `election_max`. Two nodes then do
     /// not start an election at the same moment and split the vote, which would cost another timeout. Nodes whose IDs
-    /// differ by a multiple of [`SLOTS`] share a slot.
+    /// differ by a multiple of [`ELECTION_SLOTS`] share a slot.
     #[must_use]
-    pub fn of_node(self, node: NodeId) -> RaftTiming {
-        let part = (self.election_max - self.election_min) / SLOTS;
-        let slot = (node.0 % u64::from(SLOTS)) as u32;
-        let election_min = self.election_min + part * slot;
+    pub fn staggered_for(self, node: NodeId) -> RaftTiming {
+        let slot_width = (self.election_max - self.election_min) / ELECTION_SLOTS;
+        let slot = (node.0 % u64::from(ELECTION_SLOTS)) as u32;
+        let election_min = self.election_min + slot_width * slot;
         RaftTiming {
             election_min,
-            election_max: election_min + part,
+            election_max: election_min + slot_width,
             ..self
         }
     }
@@ -117,9 +117,9 @@ impl RaftTiming {
             enable_leader_restore: Some(false),
             // A follower whose log has shrunk has lost entries that it acknowledged, which must never be accepted.
             allow_log_reversion: None,
-            snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-            max_in_snapshot_log_to_keep: LOG_KEPT,
-            replication_lag_threshold: SNAPSHOT_EVERY + LOG_KEPT,
+            snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(SNAPSHOT_INTERVAL_ENTRIES),
+            max_in_snapshot_log_to_keep: RETAINED_LOG_ENTRIES,
+            replication_lag_threshold: SNAPSHOT_INTERVAL_ENTRIES + RETAINED_LOG_ENTRIES,
             install_snapshot_timeout: 10_000,
             // The defaults reserve memory for far more requests than a control plane receives.
             api_channel_size: Some(1_024),
@@ -137,18 +137,18 @@ impl Default for RaftTiming {
 }
 
 /// The number of distinct election slots. A group rarely has more voters.
-const SLOTS: u32 = 5;
+const ELECTION_SLOTS: u32 = 5;
 /// A snapshot is taken after this many entries.
-const SNAPSHOT_EVERY: u64 = 2_000;
+const SNAPSHOT_INTERVAL_ENTRIES: u64 = 2_000;
 /// This many entries stay in the log after a snapshot, so that a briefly absent node needs no snapshot.
-const LOG_KEPT: u64 = 500;
+const RETAINED_LOG_ENTRIES: u64 = 500;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn both_timings_are_accepted_by_raft_and_carry_the_settings_that_safety_needs() {
+    fn raft_config_has_required_safety_settings() {
         for timing in [RaftTiming::LAN, RaftTiming::WAN] {
             let config = timing.raft_config("c").expect("sound");
             assert_eq!(config.enable_pre_vote, Some(true));
@@ -159,27 +159,27 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_a_group_stand_at_different_times_and_none_before_a_leader_has_given_up() {
+    fn election_slots_are_disjoint_and_follow_leader_lease() {
         for timing in [RaftTiming::LAN, RaftTiming::WAN] {
-            let nodes = (1..=5).map(|id| timing.of_node(NodeId(id)));
-            let mut stands: Vec<(Duration, Duration)> = nodes
-                .map(|own| (own.election_max + own.election_min, 2 * own.election_max))
+            let nodes = (1..=5).map(|id| timing.staggered_for(NodeId(id)));
+            let mut windows: Vec<(Duration, Duration)> = nodes
+                .map(|staggered| (staggered.election_max + staggered.election_min, 2 * staggered.election_max))
                 .collect();
-            stands.sort_unstable();
-            let part = (timing.election_max - timing.election_min) / 5;
-            for pair in stands.windows(2) {
-                assert!(pair[0].1 + part <= pair[1].0, "{pair:?}");
+            windows.sort_unstable();
+            let slot_width = (timing.election_max - timing.election_min) / 5;
+            for pair in windows.windows(2) {
+                assert!(pair[0].1 + slot_width <= pair[1].0, "{pair:?}");
             }
             // A leader relies on a majority's replies for at most this long.
-            assert!(timing.election_max <= stands[0].0, "{stands:?}");
+            assert!(timing.election_max <= windows[0].0, "{windows:?}");
             for id in 1..=5 {
-                assert!(timing.of_node(NodeId(id)).raft_config("c").is_ok());
+                assert!(timing.staggered_for(NodeId(id)).raft_config("c").is_ok());
             }
         }
     }
 
     #[test]
-    fn times_that_contradict_each_other_are_refused() {
+    fn rejects_inconsistent_timing() {
         let timing = RaftTiming {
             heartbeat: RaftTiming::LAN.election_min,
             ..RaftTiming::LAN

@@ -2,17 +2,17 @@
 
 use super::channels::CallError;
 use super::clone_check::{self, CloneError, SightingSource};
-use super::node::{Node, Refusal};
-use super::rpc::{Change, address_of, perform_here};
-use super::startup::Room;
+use super::node::{Node, ProposalFailure};
+use super::rpc::{Change, address_of, apply_as_leader};
+use super::startup::RpcContext;
 use super::store::DiskJobs;
 use super::supervisor::RaftHealth;
-use super::too_old::TooOld;
+use super::version_check::TooOld;
 use super::wire;
 use agent_core::cluster::{Applied, ClusterState, Command, Member, Membership};
-use agent_core::health::LogWrites;
+use agent_core::health::LogWriteLatency;
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use agent_ports::{Consensus, ProposeError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -24,22 +24,22 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The timeout of a membership change.
-const MEMBER_DEADLINE: Duration = Duration::from_secs(15);
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for one node before trying the next.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// With less time left, no retry is made. It could only time out, which would turn a definite failure into an unknown
 /// outcome.
-const LEAST: Duration = Duration::from_millis(100);
+const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(100);
 /// How long a reply is delayed for the local state to include the change.
-const CATCH_UP: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const CATCH_UP_POLL: Duration = Duration::from_millis(2);
 /// The delay between attempts to reach the Raft leader.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The agent's handle to the consensus layer. Clones share the same Raft node.
 #[derive(Clone)]
 pub struct ConsensusHandle {
-    room: Arc<Room>,
+    context: Arc<RpcContext>,
     node: Arc<Node>,
     disk: DiskJobs,
     health: watch::Receiver<RaftHealth>,
@@ -47,13 +47,13 @@ pub struct ConsensusHandle {
 
 impl ConsensusHandle {
     pub(super) fn new(
-        room: Arc<Room>,
+        context: Arc<RpcContext>,
         node: Arc<Node>,
         disk: DiskJobs,
         health: watch::Receiver<RaftHealth>,
     ) -> ConsensusHandle {
         ConsensusHandle {
-            room,
+            context,
             node,
             disk,
             health,
@@ -68,7 +68,7 @@ impl ConsensusHandle {
 
     /// Completes if a copy of this node's state directory has taken its place in the cluster. The agent must then exit.
     pub async fn displaced(&self, incarnation: u64) -> CloneError {
-        clone_check::watch(&self.room, &self.node, incarnation).await
+        clone_check::watch(&self.context, &self.node, incarnation).await
     }
 
     /// Returns the health of Raft on this node. [`RaftHealth::Stopped`] is a reason to fence.
@@ -91,7 +91,7 @@ impl ConsensusHandle {
     }
 
     /// Transfers Raft leadership to another voter if this node is the leader. Call it before a planned shutdown.
-    pub async fn give_leadership_away(&self) {
+    pub async fn transfer_leadership(&self) {
         let metrics = self.node.metrics();
         if metrics.current_leader == Some(self.node.id().0)
             && let Some(successor) = super::membership::best_successor(&metrics, self.node.id())
@@ -109,10 +109,10 @@ impl ConsensusHandle {
         self.disk.close().await;
     }
 
-    async fn through_leader(&self, change: Change, deadline: Duration) -> Result<Applied, ProposeError> {
+    async fn submit_to_leader(&self, change: Change, deadline: Duration) -> Result<Applied, ProposeError> {
         let until = Instant::now() + deadline;
-        let mut last = "no Raft leader is known".to_owned();
-        let mut taken: Option<String> = None;
+        let mut last_error = "no Raft leader is known".to_owned();
+        let mut unknown_outcome: Option<String> = None;
         let mut tried = false;
         // The leader cannot reach a node whose address has changed, so that node must search for the leader.
         let announces =
@@ -124,17 +124,17 @@ impl ConsensusHandle {
         // Do not cut a removal short, because the leader would have to start it over.
         let attempt = match change {
             Change::RemoveMember { .. } => deadline,
-            Change::Propose(_) | Change::AddMember { .. } => ATTEMPT,
+            Change::Propose(_) | Change::AddMember { .. } => ATTEMPT_TIMEOUT,
         };
         let mut guesses = members.into_iter().cycle();
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() || (tried && left < LEAST) {
-                return Err(match taken {
+            let remaining = until.saturating_duration_since(Instant::now());
+            if remaining.is_zero() || (tried && remaining < MIN_ATTEMPT_TIME) {
+                return Err(match unknown_outcome {
                     Some(detail) => ProposeError::Unknown { detail },
                     None => ProposeError::NoLeader {
                         waited: deadline,
-                        detail: last,
+                        detail: last_error,
                     },
                 });
             }
@@ -142,34 +142,34 @@ impl ConsensusHandle {
             tried = true;
             let outcome = match guess.or(self.node.raft_leader()) {
                 Some(leader) if leader != self.node.id() => {
-                    self.forward(leader, &change, left.min(attempt)).await
+                    self.forward(leader, &change, remaining.min(attempt)).await
                 }
-                _ => perform_here(&self.node, change.clone(), left).await,
+                _ => apply_as_leader(&self.node, change.clone(), remaining).await,
             };
             match outcome {
                 Ok(applied) => return Ok(applied),
-                Err(Refusal::Rejected(rejected)) => return Err(ProposeError::Rejected(rejected)),
-                Err(Refusal::Stopped { detail }) => return Err(ProposeError::Stopped { detail }),
-                Err(Refusal::NotLeader { detail, .. }) => last = detail,
-                Err(Refusal::Unknown { detail }) if change.may_be_repeated() => taken = Some(detail),
-                Err(Refusal::Unknown { detail }) => return Err(ProposeError::Unknown { detail }),
+                Err(ProposalFailure::Rejected(rejected)) => return Err(ProposeError::Rejected(rejected)),
+                Err(ProposalFailure::Stopped { detail }) => return Err(ProposeError::Stopped { detail }),
+                Err(ProposalFailure::NotLeader { detail, .. }) => last_error = detail,
+                Err(ProposalFailure::Unknown { detail }) if change.is_idempotent() => unknown_outcome = Some(detail),
+                Err(ProposalFailure::Unknown { detail }) => return Err(ProposeError::Unknown { detail }),
             }
-            tokio::time::sleep(AGAIN.min(left)).await;
+            tokio::time::sleep(RETRY_DELAY.min(remaining)).await;
         }
     }
 
     /// Waits briefly until this node has applied its log up to `index`, so that the caller can see its change locally.
     /// The change is committed either way.
-    async fn catch_up(&self, index: u64) {
-        let until = Instant::now() + CATCH_UP;
+    async fn wait_until_applied(&self, index: u64) {
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
         // A node that lags for longer serves its older state, and reports its applied index.
         while self.node.view.applied_index() < index && Instant::now() < until {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(CATCH_UP_POLL).await;
         }
     }
 
-    async fn forward(&self, leader: NodeId, change: &Change, deadline: Duration) -> Result<Applied, Refusal> {
-        let not_leader = |detail: String| Refusal::NotLeader { leader: None, detail };
+    async fn forward(&self, leader: NodeId, change: &Change, deadline: Duration) -> Result<Applied, ProposalFailure> {
+        let not_leader = |detail: String| ProposalFailure::NotLeader { leader: None, detail };
         let Some(address) = address_of(&self.node, leader) else {
             return Err(not_leader(format!(
                 "the address of the Raft leader, node {leader}, is not known"
@@ -194,7 +194,7 @@ impl ConsensusHandle {
             })
             .await;
         use peer::forward_reply::Outcome;
-        let unreadable = |error: wire::WireError| Refusal::Unknown {
+        let unreadable = |error: wire::WireError| ProposalFailure::Unknown {
             detail: error.to_string(),
         };
         match reply {
@@ -203,23 +203,23 @@ impl ConsensusHandle {
                 applied_index,
             }) => match outcome {
                 Outcome::Applied(json) => {
-                    self.catch_up(applied_index).await;
+                    self.wait_until_applied(applied_index).await;
                     wire::from_json(&json, "answer").map_err(unreadable)
                 }
                 Outcome::Rejected(json) => {
-                    Err(wire::from_json(&json, "refusal").map_or_else(unreadable, Refusal::Rejected))
+                    Err(wire::from_json(&json, "refusal").map_or_else(unreadable, ProposalFailure::Rejected))
                 }
-                Outcome::NotLeader(not) => Err(not_leader(not.detail)),
-                Outcome::Unknown(detail) => Err(Refusal::Unknown { detail }),
+                Outcome::NotLeader(reply_detail) => Err(not_leader(reply_detail.detail)),
+                Outcome::Unknown(detail) => Err(ProposalFailure::Unknown { detail }),
                 Outcome::Stopped(detail) => Err(not_leader(detail)),
             },
-            Ok(peer::ForwardReply { outcome: None, .. }) => Err(Refusal::Unknown {
+            Ok(peer::ForwardReply { outcome: None, .. }) => Err(ProposalFailure::Unknown {
                 detail: format!("unrecognized response from node {leader}"),
             }),
             Err(error @ (CallError::Unreachable { .. } | CallError::Refused { .. })) => {
                 Err(not_leader(error.to_string()))
             }
-            Err(error @ (CallError::Timeout { .. } | CallError::Broken { .. })) => Err(Refusal::Unknown {
+            Err(error @ (CallError::Timeout { .. } | CallError::Broken { .. })) => Err(ProposalFailure::Unknown {
                 detail: error.to_string(),
             }),
         }
@@ -227,7 +227,7 @@ impl ConsensusHandle {
 }
 
 /// A Raft core that has not responded for this long is considered dead.
-const SILENT_FOR_GOOD: Duration = Duration::from_secs(10);
+const MAX_CORE_SILENCE: Duration = Duration::from_secs(10);
 
 impl Consensus for ConsensusHandle {
     fn failed(&self) -> BoxFuture<'_, String> {
@@ -236,9 +236,9 @@ impl Consensus for ConsensusHandle {
             loop {
                 match &*health.borrow_and_update() {
                     RaftHealth::Running => {}
-                    RaftHealth::Silent { since } if *since < SILENT_FOR_GOOD => {}
+                    RaftHealth::Silent { since } if *since < MAX_CORE_SILENCE => {}
                     RaftHealth::Silent { since } => {
-                        return format!("Raft has not responded for {}", Span(*since));
+                        return format!("Raft has not responded for {}", HumanDuration(*since));
                     }
                     RaftHealth::Stopped { detail } => return detail.clone(),
                 }
@@ -269,7 +269,7 @@ impl Consensus for ConsensusHandle {
         self.node.raft_leader()
     }
 
-    fn log_writes(&self) -> Option<LogWrites> {
+    fn log_writes(&self) -> Option<LogWriteLatency> {
         self.node.disk.writes()
     }
 
@@ -282,14 +282,14 @@ impl Consensus for ConsensusHandle {
     }
 
     fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Applied, ProposeError>> {
-        self.through_leader(Change::Propose(Box::new(command)), deadline)
+        self.submit_to_leader(Change::Propose(Box::new(command)), deadline)
             .boxed()
     }
 
     fn add_member(&self, request: RequestId, member: Member) -> BoxFuture<'_, Result<NodeId, ProposeError>> {
         async move {
             match self
-                .through_leader(Change::AddMember { request, member }, MEMBER_DEADLINE)
+                .submit_to_leader(Change::AddMember { request, member }, MEMBER_CHANGE_TIMEOUT)
                 .await?
             {
                 Applied::Member { node } => Ok(node),
@@ -303,7 +303,7 @@ impl Consensus for ConsensusHandle {
 
     fn remove_member(&self, request: RequestId, node: NodeId) -> BoxFuture<'_, Result<(), ProposeError>> {
         async move {
-            self.through_leader(Change::RemoveMember { request, node }, MEMBER_DEADLINE)
+            self.submit_to_leader(Change::RemoveMember { request, node }, MEMBER_CHANGE_TIMEOUT)
                 .await
                 .map(drop)
         }

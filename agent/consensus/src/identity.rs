@@ -4,7 +4,7 @@ use super::store::{self, OpenError};
 use agent_core::cluster::Member;
 use agent_core::ids::NodeId;
 use agent_ports::durable;
-use agent_ports::sealed::{self, Sealed};
+use agent_ports::checksummed::{self, Checksummed};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -35,42 +35,42 @@ pub struct Identity {
 
 pub(super) const FORMAT: u32 = 2;
 /// The last format whose files carry no checksum.
-const UNSEALED_FORMAT: u32 = 1;
+const FORMAT_WITHOUT_CHECKSUM: u32 = 1;
 
 /// The reason why an identity could not be assigned.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("this node is already node {} of cluster {}", .0.node_id, .0.cluster_id)]
-    Taken(Box<Identity>),
+    AlreadyAssigned(Box<Identity>),
     #[error("could not write file \"{}\": {source}; check the directory's permissions and free disk space", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
 
 /// Holds and persists the identity of this node, once it has one.
 #[derive(Debug)]
-pub struct IdentityCard {
+pub struct IdentityStore {
     directory: PathBuf,
     /// Held while the file is written, so that of two concurrent assignments one is rejected.
-    writing: Mutex<()>,
-    known: watch::Sender<Option<Arc<Identity>>>,
+    write_lock: Mutex<()>,
+    current: watch::Sender<Option<Arc<Identity>>>,
 }
 
-impl IdentityCard {
+impl IdentityStore {
     /// Loads the identity file, if it exists. `name` is the node's configured name.
     ///
     /// # Errors
     /// Fails if the file is damaged, has a newer format, or belongs to a node with another name.
-    pub(super) fn open(directory: &Path, name: &str) -> Result<IdentityCard, OpenError> {
+    pub(super) fn open(directory: &Path, name: &str) -> Result<IdentityStore, OpenError> {
         let path = || directory.join(IDENTITY_FILE).display().to_string();
         let bytes = store::read_file(directory, IDENTITY_FILE).map_err(|source| OpenError::Io {
             what: "could not read",
             path: path(),
             source,
         })?;
-        let known = match bytes {
+        let current = match bytes {
             None => None,
             Some(bytes) => {
-                let identity = read(&bytes).map_err(|why| OpenError::Damaged {
+                let identity = parse_identity(&bytes).map_err(|why| OpenError::Damaged {
                     path: path(),
                     offset: 0,
                     why,
@@ -92,39 +92,39 @@ impl IdentityCard {
                 Some(Arc::new(identity))
             }
         };
-        Ok(IdentityCard {
+        Ok(IdentityStore {
             directory: directory.to_owned(),
-            writing: Mutex::new(()),
-            known: watch::channel(known).0,
+            write_lock: Mutex::new(()),
+            current: watch::channel(current).0,
         })
     }
 
     #[must_use]
     pub fn get(&self) -> Option<Arc<Identity>> {
-        self.known.borrow().clone()
+        self.current.borrow().clone()
     }
 
     /// Returns a channel that changes when this node gets its identity.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Option<Arc<Identity>>> {
-        self.known.subscribe()
+        self.current.subscribe()
     }
 
     /// Durably stores `identity`. Repeating the same assignment succeeds.
     ///
     /// # Errors
     /// Fails if this node already has another identity, or if the file cannot be written, which leaves it without one.
-    pub async fn take(&self, identity: Identity) -> Result<(), IdentityError> {
-        let _writing = self.writing.lock().await;
-        if let Some(known) = self.get() {
-            let same = (&known.cluster_id, known.node_id) == (&identity.cluster_id, identity.node_id);
+    pub async fn assign(&self, identity: Identity) -> Result<(), IdentityError> {
+        let _guard = self.write_lock.lock().await;
+        if let Some(current) = self.get() {
+            let same = (&current.cluster_id, current.node_id) == (&identity.cluster_id, identity.node_id);
             return if same {
                 Ok(())
             } else {
-                Err(IdentityError::Taken(Box::new((*known).clone())))
+                Err(IdentityError::AlreadyAssigned(Box::new((*current).clone())))
             };
         }
-        let contents = sealed::seal(&String::from_utf8_lossy(&super::wire::to_json(&identity)));
+        let contents = checksummed::encode(&String::from_utf8_lossy(&super::wire::to_json(&identity)));
         let path = self.directory.join(IDENTITY_FILE);
         tokio::task::spawn_blocking(move || durable::replace(&path, contents.as_bytes()))
             .await
@@ -133,20 +133,20 @@ impl IdentityCard {
                 path: self.directory.join(IDENTITY_FILE),
                 source,
             })?;
-        self.known.send_replace(Some(Arc::new(identity)));
+        self.current.send_replace(Some(Arc::new(identity)));
         Ok(())
     }
 }
 
 /// Parses an identity file and verifies its checksum.
-fn read(bytes: &[u8]) -> Result<Identity, String> {
-    let (text, sealed) = match sealed::open(bytes) {
-        Sealed::Whole(text) => (text.as_bytes(), true),
-        Sealed::Plain(bytes) => (bytes, false),
-        Sealed::Damaged => return Err("checksum mismatch".to_owned()),
+fn parse_identity(bytes: &[u8]) -> Result<Identity, String> {
+    let (text, has_checksum) = match checksummed::decode(bytes) {
+        Checksummed::Valid(text) => (text.as_bytes(), true),
+        Checksummed::Plain(bytes) => (bytes, false),
+        Checksummed::Damaged => return Err("checksum mismatch".to_owned()),
     };
     let identity: Identity = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-    if identity.format > UNSEALED_FORMAT && !sealed {
+    if identity.format > FORMAT_WITHOUT_CHECKSUM && !has_checksum {
         return Err("checksum is missing".to_owned());
     }
     Ok(identity)
@@ -185,43 +185,43 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_identity_is_taken_on_once_and_survives_a_restart() {
+    async fn identity_is_assigned_once_and_survives_restart() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let card = IdentityCard::open(dir.path(), "n1").expect("opens");
-        assert_eq!(card.get(), None);
-        card.take(identity("a", 1)).await.expect("first");
-        card.take(identity("a", 1)).await.expect("the same again");
+        let identity_store = IdentityStore::open(dir.path(), "n1").expect("opens");
+        assert_eq!(identity_store.get(), None);
+        identity_store.assign(identity("a", 1)).await.expect("first");
+        identity_store.assign(identity("a", 1)).await.expect("the same again");
         assert!(matches!(
-            card.take(identity("b", 1)).await,
-            Err(IdentityError::Taken(_))
+            identity_store.assign(identity("b", 1)).await,
+            Err(IdentityError::AlreadyAssigned(_))
         ));
         assert!(matches!(
-            card.take(identity("a", 2)).await,
-            Err(IdentityError::Taken(_))
+            identity_store.assign(identity("a", 2)).await,
+            Err(IdentityError::AlreadyAssigned(_))
         ));
-        let card = IdentityCard::open(dir.path(), "n1").expect("opens");
-        assert_eq!(card.get().as_deref(), Some(&identity("a", 1)));
+        let identity_store = IdentityStore::open(dir.path(), "n1").expect("opens");
+        assert_eq!(identity_store.get().as_deref(), Some(&identity("a", 1)));
     }
 
     #[tokio::test]
     async fn another_nodes_state_directory_is_refused() {
         let dir = tempfile::tempdir().expect("temp dir");
-        IdentityCard::open(dir.path(), "n1")
+        IdentityStore::open(dir.path(), "n1")
             .expect("opens")
-            .take(identity("a", 1))
+            .assign(identity("a", 1))
             .await
             .expect("first");
-        let error = IdentityCard::open(dir.path(), "n2")
+        let error = IdentityStore::open(dir.path(), "n2")
             .expect_err("refused")
             .to_string();
         assert!(error.contains("n1") && error.contains("n2"), "{error}");
     }
 
     #[test]
-    fn a_damaged_identity_and_a_log_without_one_are_refused_with_the_way_to_recover() {
+    fn damaged_or_missing_identity_gives_recovery_hint() {
         let dir = tempfile::tempdir().expect("temp dir");
         std::fs::write(dir.path().join(IDENTITY_FILE), b"{\"format\":1,").expect("write");
-        let error = IdentityCard::open(dir.path(), "n1")
+        let error = IdentityStore::open(dir.path(), "n1")
             .expect_err("refused")
             .to_string();
         assert!(error.contains(RECOVERY), "{error}");
@@ -238,35 +238,35 @@ mod tests {
             format: 1,
             ..identity("a", 3)
         };
-        assert_eq!(read(&crate::wire::to_json(&old)), Ok(old));
+        assert_eq!(parse_identity(&crate::wire::to_json(&old)), Ok(old));
     }
 
     #[test]
-    fn a_flipped_bit_in_the_number_does_not_make_it_another_node() {
-        let good = sealed::seal(&String::from_utf8_lossy(&crate::wire::to_json(&identity("a", 3))));
+    fn detects_any_flipped_bit() {
+        let good = checksummed::encode(&String::from_utf8_lossy(&crate::wire::to_json(&identity("a", 3))));
         for at in 0..good.len() {
             for bit in 0..8 {
                 let mut bad = good.clone().into_bytes();
                 bad[at] ^= 1 << bit;
-                assert!(read(&bad).is_err(), "bit {bit} of byte {at}");
+                assert!(parse_identity(&bad).is_err(), "bit {bit} of byte {at}");
             }
         }
     }
 
     proptest! {
         #[test]
-        fn a_damaged_identity_is_the_one_that_was_written_or_an_error_with_the_way_back(
+        fn corrupted_file_yields_original_or_recovery_hint(
             found in mangled::bytes(
-                sealed::seal(&String::from_utf8_lossy(&crate::wire::to_json(&identity("c-1", 3)))).as_bytes(),
+                checksummed::encode(&String::from_utf8_lossy(&crate::wire::to_json(&identity("c-1", 3)))).as_bytes(),
             ),
         ) {
             let dir = tempfile::tempdir().expect("temp dir");
             std::fs::write(dir.path().join(IDENTITY_FILE), &found).expect("write");
-            match IdentityCard::open(dir.path(), "n1") {
-                Ok(card) => prop_assert!(card.get().is_some_and(|found| *found == identity("c-1", 3))),
+            match IdentityStore::open(dir.path(), "n1") {
+                Ok(identity_store) => prop_assert!(identity_store.get().is_some_and(|found| *found == identity("c-1", 3))),
                 Err(error) => {
-                    let told = error.to_string();
-                    prop_assert!(told.contains(IDENTITY_FILE) && told.contains(RECOVERY), "{}", told);
+                    let message = error.to_string();
+                    prop_assert!(message.contains(IDENTITY_FILE) && message.contains(RECOVERY), "{}", message);
                 }
             }
         }

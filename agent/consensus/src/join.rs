@@ -9,7 +9,7 @@
 use super::bootstrap;
 use super::config::{InitialMember, StartConfig};
 use super::identity::{FORMAT, Identity, IdentityError};
-use super::startup::Room;
+use super::startup::RpcContext;
 use super::wire;
 use agent_core::cluster::{FEATURE_LEVEL, Member};
 use agent_core::ids::NodeId;
@@ -18,32 +18,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-const HELLO_DEADLINE: Duration = Duration::from_secs(1);
-const JOIN_DEADLINE: Duration = Duration::from_secs(8);
-const AGAIN: Duration = Duration::from_millis(300);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Waits until this node has an identity.
 ///
 /// # Errors
 /// The identity could not be written.
-pub(super) async fn obtain_identity(room: &Room) -> Result<Arc<Identity>, IdentityError> {
-    let mut adopted = room.card.watch();
+pub(super) async fn obtain_identity(context: &RpcContext) -> Result<Arc<Identity>, IdentityError> {
+    let mut adopted = context.identity_store.watch();
     loop {
-        if let Some(identity) = room.card.get() {
+        if let Some(identity) = context.identity_store.get() {
             return Ok(identity);
         }
         let round = async {
-            let answers = ask_around(room).await;
-            match next(&room.config, &room.members, &room.members_hash, &answers) {
-                Next::Wait(reasons) => room.report(reasons),
-                Next::Join(addresses) => join_one_of(room, &addresses).await?,
-                Next::Found(members) => {
+            let answers = hello_members(context).await;
+            match next_step(&context.config, &context.members, &context.members_hash, &answers) {
+                NextStep::Wait(reasons) => context.set_wait_reasons(reasons),
+                NextStep::Join(addresses) => join_one_of(context, &addresses).await?,
+                NextStep::Bootstrap(members) => {
                     let identity = bootstrap::new_identity(members);
                     tracing::info!(cluster = identity.cluster_id, "bootstrapping a new cluster");
-                    take(room, identity).await?;
+                    store_identity(context, identity).await?;
                 }
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             Ok(())
         };
         tokio::select! {
@@ -55,9 +55,9 @@ pub(super) async fn obtain_identity(room: &Room) -> Result<Arc<Identity>, Identi
 }
 
 /// Stores `identity`. If another was assigned concurrently, that one stays.
-async fn take(room: &Room, identity: Identity) -> Result<(), IdentityError> {
-    match room.card.take(identity).await {
-        Ok(()) | Err(IdentityError::Taken(_)) => Ok(()),
+async fn store_identity(context: &RpcContext, identity: Identity) -> Result<(), IdentityError> {
+    match context.identity_store.assign(identity).await {
+        Ok(()) | Err(IdentityError::AlreadyAssigned(_)) => Ok(()),
         Err(error) => Err(error),
     }
 }
@@ -65,36 +65,36 @@ async fn take(room: &Room, identity: Identity) -> Result<(), IdentityError> {
 /// The reply of each configured member, by name.
 type Answers = BTreeMap<String, Result<HelloReply, String>>;
 
-async fn ask_around(room: &Room) -> Answers {
-    let asked = room.members.iter().map(|member| async move {
+async fn hello_members(context: &RpcContext) -> Answers {
+    let requests = context.members.iter().map(|member| async move {
         let hello = HelloRequest {
-            cluster_name: room.config.cluster_name.clone(),
-            from: room.config.member.name.clone(),
+            cluster_name: context.config.cluster_name.clone(),
+            from: context.config.member.name.clone(),
         };
-        let answer = room.channels.hello(&member.peer, hello, HELLO_DEADLINE).await;
+        let answer = context.channels.hello(&member.peer, hello, HELLO_TIMEOUT).await;
         (member.name.clone(), answer.map_err(|error| error.to_string()))
     });
-    futures::future::join_all(asked).await.into_iter().collect()
+    futures::future::join_all(requests).await.into_iter().collect()
 }
 
 #[derive(Debug, PartialEq)]
-enum Next {
+enum NextStep {
     Wait(Vec<String>),
     /// Ask to join at these addresses, whose agents belong to the cluster.
     Join(Vec<String>),
     /// Bootstrap a cluster of these members, in this order.
-    Found(Vec<Member>),
+    Bootstrap(Vec<Member>),
 }
 
 /// Decides the next step from the replies. It is pure, so that each case can be tested.
-fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, answers: &Answers) -> Next {
+fn next_step(config: &StartConfig, members: &[InitialMember], members_hash: &str, answers: &Answers) -> NextStep {
     let me = &config.member.name;
     let mut reasons = Vec::new();
     let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let mut unbound: Vec<(Member, bool)> = Vec::new();
+    let mut unassigned: Vec<(Member, bool)> = Vec::new();
     for member in members {
-        let told = match answers.get(&member.name) {
-            Some(Ok(told)) => told,
+        let hello = match answers.get(&member.name) {
+            Some(Ok(hello)) => hello,
             Some(Err(error)) => {
                 reasons.push(format!("node \"{}\" does not respond: {error}", member.name));
                 continue;
@@ -108,39 +108,39 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
             "agent at {} (expected to be node \"{}\")",
             member.peer, member.name
         );
-        if told.cluster_name != config.cluster_name {
+        if hello.cluster_name != config.cluster_name {
             reasons.push(format!(
                 "{at} belongs to cluster \"{}\", not \"{}\"; correct cluster.name or cluster.members",
-                told.cluster_name, config.cluster_name
+                hello.cluster_name, config.cluster_name
             ));
-        } else if told.name != member.name {
+        } else if hello.name != member.name {
             reasons.push(format!(
                 "{at} is named \"{}\"; correct node.name or cluster.members",
-                told.name
+                hello.name
             ));
-        } else if member.name == *me && told.start_id != config.start_id {
+        } else if member.name == *me && hello.start_id != config.start_id {
             reasons.push(format!(
                 "{at} is not this agent; node names must be unique, so correct node.name or peer.listen"
             ));
-        } else if !told.cluster_id.is_empty() {
+        } else if !hello.cluster_id.is_empty() {
             clusters
-                .entry(told.cluster_id.clone())
+                .entry(hello.cluster_id.clone())
                 .or_default()
                 .push(member.peer.clone());
-        } else if told.members_hash != members_hash {
+        } else if hello.members_hash != members_hash {
             reasons.push(format!(
                 "node \"{}\" has a different member list: it has {}, this node has {}",
                 member.name,
-                list(
-                    told.members
+                format_members(
+                    hello.members
                         .iter()
                         .map(|other| (&other.name, &other.peer, other.witness))
                 ),
-                list(members.iter().map(|mine| (&mine.name, &mine.peer, mine.witness))),
+                format_members(members.iter().map(|mine| (&mine.name, &mine.peer, mine.witness))),
             ));
         } else {
-            match wire::from_json::<Member>(&told.member, "member") {
-                Ok(addresses) => unbound.push((addresses, member.name == *me)),
+            match wire::from_json::<Member>(&hello.member, "member") {
+                Ok(addresses) => unassigned.push((addresses, member.name == *me)),
                 Err(error) => reasons.push(format!("{at} sent an invalid response: {error}")),
             }
         }
@@ -150,10 +150,10 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
             reasons.push(format!("cluster {cluster} includes {}", addresses.join(", ")));
         }
         reasons.push("the members belong to different clusters: correct cluster.members".to_owned());
-        return Next::Wait(reasons);
+        return NextStep::Wait(reasons);
     }
     if let Some(addresses) = clusters.into_values().next() {
-        return Next::Join(addresses);
+        return NextStep::Join(addresses);
     }
     if !members.iter().any(|member| member.name == *me) {
         reasons.push(format!(
@@ -169,19 +169,19 @@ fn next(config: &StartConfig, members: &[InitialMember], members_hash: &str, ans
         );
     }
     if !reasons.is_empty() {
-        return Next::Wait(reasons);
+        return NextStep::Wait(reasons);
     }
-    match unbound.first() {
-        Some((_, true)) => Next::Found(unbound.into_iter().map(|(member, _)| member).collect()),
-        Some((first, false)) => Next::Wait(vec![format!(
+    match unassigned.first() {
+        Some((_, true)) => NextStep::Bootstrap(unassigned.into_iter().map(|(member, _)| member).collect()),
+        Some((first, false)) => NextStep::Wait(vec![format!(
             "node \"{}\" will bootstrap the cluster because its name sorts first",
             first.name
         )]),
-        None => Next::Wait(vec!["the member list is empty: set cluster.members".to_owned()]),
+        None => NextStep::Wait(vec!["the member list is empty: set cluster.members".to_owned()]),
     }
 }
 
-fn list<'a>(members: impl Iterator<Item = (&'a String, &'a String, bool)>) -> String {
+fn format_members<'a>(members: impl Iterator<Item = (&'a String, &'a String, bool)>) -> String {
     let each: Vec<String> = members
         .map(|(name, peer, witness)| format!("{name}={peer}{}", if witness { " (witness)" } else { "" }))
         .collect();
@@ -189,38 +189,38 @@ fn list<'a>(members: impl Iterator<Item = (&'a String, &'a String, bool)>) -> St
 }
 
 /// Sends a join request to each member in turn, until one admits this node.
-async fn join_one_of(room: &Room, addresses: &[String]) -> Result<(), IdentityError> {
+async fn join_one_of(context: &RpcContext, addresses: &[String]) -> Result<(), IdentityError> {
     let mut reasons = BTreeSet::new();
     for address in addresses {
         let request = JoinRequest {
-            cluster_name: room.config.cluster_name.clone(),
-            member: wire::to_json(&room.config.member),
-            start_id: room.config.start_id,
+            cluster_name: context.config.cluster_name.clone(),
+            member: wire::to_json(&context.config.member),
+            start_id: context.config.start_id,
             passed_on: false,
             feature_level: FEATURE_LEVEL,
         };
-        let reply = room
+        let reply = context
             .channels
-            .call(address, JOIN_DEADLINE, |mut peer| async move {
+            .call(address, JOIN_TIMEOUT, |mut peer| async move {
                 peer.join(request).await
             })
             .await;
         match reply.map(|reply| reply.answer) {
-            Ok(Some(join_reply::Answer::Admitted(place))) => {
+            Ok(Some(join_reply::Answer::Admitted(admission))) => {
                 tracing::info!(
-                    cluster = place.cluster_id,
-                    node = place.node_id,
+                    cluster = admission.cluster_id,
+                    node = admission.node_id,
                     "joining the cluster"
                 );
                 let identity = Identity {
                     format: FORMAT,
-                    cluster_id: place.cluster_id,
-                    node_id: NodeId(place.node_id),
-                    name: room.config.member.name.clone(),
+                    cluster_id: admission.cluster_id,
+                    node_id: NodeId(admission.node_id),
+                    name: context.config.member.name.clone(),
                     founding_members: BTreeMap::new(),
                     founder: false,
                 };
-                return take(room, identity).await;
+                return store_identity(context, identity).await;
             }
             Ok(Some(join_reply::Answer::Refused(why) | join_reply::Answer::Later(why))) => {
                 reasons.insert(why);
@@ -233,7 +233,7 @@ async fn join_one_of(room: &Room, addresses: &[String]) -> Result<(), IdentityEr
             }
         }
     }
-    room.report(reasons.into_iter().collect());
+    context.set_wait_reasons(reasons.into_iter().collect());
     Ok(())
 }
 
@@ -288,7 +288,7 @@ mod tests {
         name.bytes().map(u64::from).sum()
     }
 
-    fn unbound(name: &str) -> HelloReply {
+    fn unassigned_reply(name: &str) -> HelloReply {
         HelloReply {
             cluster_name: "c".into(),
             name: name.into(),
@@ -300,12 +300,12 @@ mod tests {
     }
 
     /// Returns the next step of `me` for the three members' replies after `change`.
-    fn next_of(me: &str, change: impl Fn(&mut Answers)) -> Next {
+    fn next_of(me: &str, change: impl Fn(&mut Answers)) -> NextStep {
         let mut answers: Answers = ["n1", "n2", "n3"]
-            .map(|name| (name.to_owned(), Ok(unbound(name))))
+            .map(|name| (name.to_owned(), Ok(unassigned_reply(name))))
             .into();
         change(&mut answers);
-        next(&config(me), &members(), HASH, &answers)
+        next_step(&config(me), &members(), HASH, &answers)
     }
 
     fn reply<'a>(answers: &'a mut Answers, name: &str) -> &'a mut HelloReply {
@@ -315,57 +315,57 @@ mod tests {
             .expect("there")
     }
 
-    fn waits_because(next: Next, part: &str) {
+    fn assert_waits_because(next: NextStep, part: &str) {
         match next {
-            Next::Wait(reasons) if reasons.iter().any(|reason| reason.contains(part)) => {}
+            NextStep::Wait(reasons) if reasons.iter().any(|reason| reason.contains(part)) => {}
             other => panic!("not waiting because of {part:?}: {other:?}"),
         }
     }
 
     #[test]
-    fn when_all_agree_the_first_founds_and_the_others_wait_for_it() {
+    fn first_member_bootstraps_when_all_agree() {
         assert_eq!(
             next_of("n1", |_| ()),
-            Next::Found(vec![member("n1"), member("n2"), member("n3")])
+            NextStep::Bootstrap(vec![member("n1"), member("n2"), member("n3")])
         );
-        waits_because(next_of("n2", |_| ()), "\"n1\" will bootstrap");
-        waits_because(next_of("n3", |_| ()), "\"n1\" will bootstrap");
+        assert_waits_because(next_of("n2", |_| ()), "\"n1\" will bootstrap");
+        assert_waits_because(next_of("n3", |_| ()), "\"n1\" will bootstrap");
     }
 
     #[test]
-    fn nobody_founds_while_one_is_silent_or_of_another_mind() {
+    fn no_bootstrap_if_a_member_is_silent_or_disagrees() {
         for silent in ["n2", "n3"] {
             let next = next_of("n1", |answers| {
                 drop(answers.insert(silent.into(), Err("connection refused".into())))
             });
-            waits_because(
+            assert_waits_because(
                 next,
                 &format!("\"{silent}\" does not respond: connection refused"),
             );
         }
-        waits_because(
+        assert_waits_because(
             next_of("n1", |answers| drop(answers.remove("n3"))),
             "\"n3\" has not been contacted",
         );
-        waits_because(
+        assert_waits_because(
             next_of("n1", |answers| {
                 reply(answers, "n2").members_hash = "another".into()
             }),
             "\"n2\" has a different member list",
         );
-        waits_because(
+        assert_waits_because(
             next_of("n1", |answers| reply(answers, "n2").cluster_name = "d".into()),
             "belongs to cluster \"d\"",
         );
-        waits_because(
+        assert_waits_because(
             next_of("n1", |answers| reply(answers, "n2").name = "n7".into()),
             "is named \"n7\"",
         );
-        waits_because(
+        assert_waits_because(
             next_of("n1", |answers| reply(answers, "n1").start_id = 99),
             "is not this agent",
         );
-        waits_because(
+        assert_waits_because(
             next_of("n1", |answers| reply(answers, "n3").member = b"?".to_vec()),
             "invalid response",
         );
@@ -377,22 +377,22 @@ mod tests {
             reply(answers, "n3").cluster_id = "id".into();
             answers.insert("n2".into(), Err("no route".into()));
         });
-        assert_eq!(next, Next::Join(vec!["n3:7432".into()]));
+        assert_eq!(next, NextStep::Join(vec!["n3:7432".into()]));
     }
 
     #[test]
-    fn members_of_two_clusters_are_shown_and_neither_is_joined() {
+    fn members_of_two_clusters_block_joining() {
         let next = next_of("n1", |answers| {
             reply(answers, "n2").cluster_id = "one".into();
             reply(answers, "n3").cluster_id = "two".into();
         });
-        waits_because(next, "cluster two includes n3:7432");
+        assert_waits_because(next, "cluster two includes n3:7432");
     }
 
     #[test]
     fn a_node_outside_the_list_only_joins() {
-        waits_because(next_of("n9", |_| ()), "can only join");
+        assert_waits_because(next_of("n9", |_| ()), "can only join");
         let joined = next_of("n9", |answers| reply(answers, "n1").cluster_id = "id".into());
-        assert_eq!(joined, Next::Join(vec!["n1:7432".into()]));
+        assert_eq!(joined, NextStep::Join(vec!["n1:7432".into()]));
     }
 }

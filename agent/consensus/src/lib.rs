@@ -18,7 +18,7 @@
 //!   (`version_check.rs`).
 //! * **C-8** A copy of a state directory cannot join the cluster alongside its original (`clone_check`).
 //!
-//! Start reading at [`ConsensusRoom`] (`startup.rs`), then [`ConsensusHandle`] (`handle.rs`).
+//! Start reading at [`ConsensusStartup`] (`startup.rs`), then [`ConsensusHandle`] (`handle.rs`).
 
 mod admission;
 mod bootstrap;
@@ -39,19 +39,19 @@ mod startup;
 mod state_machine;
 pub mod store;
 mod supervisor;
-mod too_old;
+mod version_check;
 pub mod types;
 mod wire;
 
-pub use channels::{CallError, MESSAGE_MAX, PeerChannels};
+pub use channels::{CallError, MAX_MESSAGE_BYTES, PeerChannels};
 pub use clone_check::{CloneError, SightingSource};
 pub use config::{InitialMember, RaftTiming, StartConfig};
 pub use handle::ConsensusHandle;
 pub use identity::{IDENTITY_FILE, Identity, IdentityError};
 pub use rpc::RaftRpc;
 pub use server::peer_server;
-pub use startup::{ConsensusRoom, StartError};
+pub use startup::{ConsensusStartup, StartError};
 pub use state_machine::{SnapshotBuilder, StateMachine, StateView};
 pub use supervisor::RaftHealth;
-pub use too_old::TooOld;
+pub use version_check::TooOld;
 pub use wire::WireError;

@@ -3,11 +3,11 @@
 //! The replicated state is authoritative. The Raft leader changes the Raft group one step at a time until the two
 //! match. No progress needs to be stored: if a leader fails midway, the next one sees the remaining difference.
 
-use super::node::{Node, Refusal, refusal, wall_time};
+use super::node::{Node, ProposalFailure, to_proposal_failure, wall_time};
 use super::types::{RaftNode, RaftTypes};
 use agent_core::cluster::{AUTO, Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, RaftMetrics};
 use proto::peer::{HelloReply, HelloRequest};
@@ -16,18 +16,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A change that a majority has not acknowledged within this time is left to the next round.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(5);
-const HELLO_DEADLINE: Duration = Duration::from_secs(1);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// A learner that is at most this many entries behind becomes a voter.
-const CAUGHT_UP: u64 = 100;
+const MAX_LEARNER_LAG: u64 = 100;
 /// How often the two are compared while the state does not change.
-const ROUND: Duration = Duration::from_millis(500);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A step that brings the Raft group closer to the replicated member list.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum MembershipStep {
     /// Complete a change that was left in a joint configuration.
-    Finish,
+    FinishJointChange,
     /// Remove a node that is no longer a member.
     Remove { node: NodeId },
     /// Add a member as a learner, once its agent responds.
@@ -37,11 +37,11 @@ enum Step {
 }
 
 /// Runs until the agent exits. Acts only while this node is the Raft leader.
-pub(super) async fn keep_in_step(node: Arc<Node>) {
+pub(super) async fn reconcile_loop(node: Arc<Node>) {
     let mut states = node.view.watch();
     loop {
         // Also wake up periodically, because a learner catches up without any state change.
-        drop(tokio::time::timeout(ROUND, states.changed()).await);
+        drop(tokio::time::timeout(RECONCILE_INTERVAL, states.changed()).await);
         if states.has_changed().is_err() {
             return;
         }
@@ -50,7 +50,7 @@ pub(super) async fn keep_in_step(node: Arc<Node>) {
             return;
         }
         while node.leads() {
-            match one_step(&node).await {
+            match reconcile_once(&node).await {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(refused) => {
@@ -63,36 +63,36 @@ pub(super) async fn keep_in_step(node: Arc<Node>) {
 }
 
 /// Makes one change. Returns `false` if none is possible now.
-async fn one_step(node: &Node) -> Result<bool, Refusal> {
+async fn reconcile_once(node: &Node) -> Result<bool, ProposalFailure> {
     if node.view.state().cluster_id.is_empty() {
-        return found(node).await;
+        return propose_bootstrap(node).await;
     }
     let _changing = node.membership.lock().await;
     let metrics = node.metrics();
     let state = node.view.state();
-    for step in steps(&state, &metrics) {
+    for step in pending_steps(&state, &metrics) {
         let done = match step {
-            Step::Finish => change(node, &metrics, ChangeMembers::AddVoterIds(BTreeSet::new()))
+            MembershipStep::FinishJointChange => change(node, &metrics, ChangeMembers::AddVoterIds(BTreeSet::new()))
                 .await
                 .map(|()| true)?,
-            Step::Remove { node: gone } => {
+            MembershipStep::Remove { node: removed } => {
                 let is_voter = metrics
                     .membership_config
                     .membership()
                     .voter_ids()
-                    .any(|id| id == gone.0);
+                    .any(|id| id == removed.0);
                 let members = match is_voter {
-                    true => ChangeMembers::RemoveVoters([gone.0].into()),
-                    false => ChangeMembers::RemoveNodes([gone.0].into()),
+                    true => ChangeMembers::RemoveVoters([removed.0].into()),
+                    false => ChangeMembers::RemoveNodes([removed.0].into()),
                 };
                 change(node, &metrics, members).await.map(|()| true)?
             }
-            Step::Promote { node: ready } => match state.members.get(&ready) {
+            MembershipStep::Promote { node: ready } => match state.members.get(&ready) {
                 Some(member) => promote(node, ready, member).await?,
                 None => false,
             },
-            Step::Admit { node: new } => match state.members.get(&new) {
-                Some(member) if agent_is_there(node, new, member).await => {
+            MembershipStep::Admit { node: new } => match state.members.get(&new) {
+                Some(member) if agent_responds(node, new, member).await => {
                     tracing::info!(node = %new, name = member.name, "adding node to the Raft group");
                     let listed = RaftNode {
                         name: member.name.clone(),
@@ -117,39 +117,39 @@ async fn one_step(node: &Node) -> Result<bool, Refusal> {
 }
 
 /// Lists the steps for each difference between the Raft group and the replicated state.
-fn steps(state: &ClusterState, metrics: &RaftMetrics<RaftTypes>) -> Vec<Step> {
+fn pending_steps(state: &ClusterState, metrics: &RaftMetrics<RaftTypes>) -> Vec<MembershipStep> {
     let group = metrics.membership_config.membership();
     if group.get_joint_config().len() > 1 {
-        return vec![Step::Finish];
+        return vec![MembershipStep::FinishJointChange];
     }
     let voters: BTreeSet<u64> = group.voter_ids().collect();
     let listed: BTreeSet<u64> = group.nodes().map(|(id, _)| *id).collect();
-    let gone = listed
+    let removed = listed
         .iter()
         .copied()
         .map(NodeId)
         .filter(|id| !state.members.contains_key(id));
-    let mut steps: Vec<Step> = gone.map(|node| Step::Remove { node }).collect();
+    let mut steps: Vec<MembershipStep> = removed.map(|node| MembershipStep::Remove { node }).collect();
     for node in state.members.keys().copied() {
         if voters.contains(&node.0) {
             continue;
         }
         if !listed.contains(&node.0) {
-            steps.push(Step::Admit { node });
+            steps.push(MembershipStep::Admit { node });
         } else if caught_up(metrics, node) {
-            steps.push(Step::Promote { node });
+            steps.push(MembershipStep::Promote { node });
         }
     }
     steps
 }
 
 fn caught_up(metrics: &RaftMetrics<RaftTypes>, node: NodeId) -> bool {
-    let has = metrics
+    let matched = metrics
         .replication
         .as_ref()
         .and_then(|by_node| by_node.get(&node.0))
         .and_then(Option::as_ref);
-    has.is_some_and(|has| has.index + CAUGHT_UP >= metrics.last_log_index.unwrap_or_default())
+    matched.is_some_and(|matched| matched.index + MAX_LEARNER_LAG >= metrics.last_log_index.unwrap_or_default())
 }
 
 /// Returns the reply of the agent at `member`'s address, if that agent belongs to this cluster.
@@ -160,20 +160,20 @@ pub(super) async fn hello(node: &Node, member: &Member) -> Option<HelloReply> {
     };
     let reply = node
         .channels
-        .hello(&member.peer, hello, HELLO_DEADLINE)
+        .hello(&member.peer, hello, HELLO_TIMEOUT)
         .await
         .ok();
     reply.filter(|reply| reply.cluster_id == node.identity.cluster_id)
 }
 
-async fn agent_is_there(node: &Node, id: NodeId, member: &Member) -> bool {
+async fn agent_responds(node: &Node, id: NodeId, member: &Member) -> bool {
     hello(node, member)
         .await
         .is_some_and(|reply| reply.node_id == id.0)
 }
 
 /// Proposes the first entry of the replicated state.
-async fn found(node: &Node) -> Result<bool, Refusal> {
+async fn propose_bootstrap(node: &Node) -> Result<bool, ProposalFailure> {
     let members = node.identity.founding_members.clone();
     if members.is_empty() {
         return Ok(false);
@@ -194,13 +194,13 @@ async fn found(node: &Node) -> Result<bool, Refusal> {
         awaits_data: node.awaits_data,
         follows: node.follows.clone(),
     };
-    node.propose_here(command, CHANGE_DEADLINE).await?;
+    node.propose_here(command, CHANGE_TIMEOUT).await?;
     Ok(true)
 }
 
 /// Makes a learner a voter, if it responds. A silent voter could cost the majority, and even the ability to remove it.
-async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, Refusal> {
-    if !agent_is_there(node, learner, member).await {
+async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, ProposalFailure> {
+    if !agent_responds(node, learner, member).await {
         return Ok(false);
     }
     let last_log_id = node.metrics().last_applied;
@@ -234,18 +234,18 @@ pub(super) fn best_successor_among(
     replication
         .iter()
         .filter(|(id, _)| voters.contains(id) && is_eligible(NodeId(**id)))
-        .filter_map(|(id, has)| has.as_ref().map(|has| (has.index, *id)))
+        .filter_map(|(id, matched)| matched.as_ref().map(|matched| (matched.index, *id)))
         .max()
         .map(|(_, id)| NodeId(id))
 }
 
-/// Makes one membership change, unless the membership has changed since `seen`.
+/// Makes one membership change, unless the membership has changed since `metrics`.
 pub(super) async fn change(
     node: &Node,
-    seen: &RaftMetrics<RaftTypes>,
+    metrics: &RaftMetrics<RaftTypes>,
     members: ChangeMembers<u64, RaftNode>,
-) -> Result<(), Refusal> {
-    let last_membership_log_id = *seen.membership_config.log_id();
+) -> Result<(), ProposalFailure> {
+    let last_membership_log_id = *metrics.membership_config.log_id();
     let unchanged = Precondition::LastMembershipLogId {
         last_membership_log_id,
     };
@@ -257,28 +257,28 @@ async fn change_if(
     node: &Node,
     condition: Precondition<RaftTypes>,
     members: ChangeMembers<u64, RaftNode>,
-) -> Result<(), Refusal> {
+) -> Result<(), ProposalFailure> {
     let raft = node.raft();
     let change = raft.change_membership_if(members, true, [condition]);
-    match tokio::time::timeout(CHANGE_DEADLINE, change).await {
+    match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(refusal(error)),
-        Err(_) => Err(Refusal::Unknown {
+        Ok(Err(error)) => Err(to_proposal_failure(error)),
+        Err(_) => Err(ProposalFailure::Unknown {
             detail: format!(
                 "membership change was not acknowledged by a majority within {}",
-                Span(CHANGE_DEADLINE)
+                HumanDuration(CHANGE_TIMEOUT)
             ),
         }),
     }
 }
 
 /// Adds a member and returns its new node ID. This node must be the Raft leader.
-pub(super) async fn add_here(
+pub(super) async fn add_as_leader(
     node: &Node,
     request: RequestId,
     member: Member,
     deadline: Duration,
-) -> Result<NodeId, Refusal> {
+) -> Result<NodeId, ProposalFailure> {
     match node
         .propose_here(
             Command::AddMember {
@@ -291,7 +291,7 @@ pub(super) async fn add_here(
         .await?
     {
         Applied::Member { node } => Ok(node),
-        _ => Err(Refusal::conflict(
+        _ => Err(ProposalFailure::conflict(
             "request-reused",
             "request ID was already used for a different request",
         )),

@@ -22,7 +22,7 @@ use std::time::Duration;
 /// immediately.
 const BACKOFF: Duration = Duration::from_millis(50);
 /// The minimum timeout of a message that makes the peer write to its disk.
-const WRITE_DEADLINE: Duration = Duration::from_millis(1_000);
+const MIN_WRITE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Creates a [`PeerNetwork`] for each peer.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ impl RaftNetworkFactory<RaftTypes> for Network {
         PeerNetwork {
             shared: Arc::clone(&self.0),
             target,
-            first_address: node.peer.clone(),
+            initial_address: node.peer.clone(),
         }
     }
 }
@@ -63,7 +63,7 @@ pub struct PeerNetwork {
     shared: Arc<Shared>,
     target: u64,
     /// The peer's address when it was added to the Raft group.
-    first_address: String,
+    initial_address: String,
 }
 
 impl PeerNetwork {
@@ -82,7 +82,7 @@ impl PeerNetwork {
         state
             .members
             .get(&NodeId(self.target))
-            .map_or_else(|| self.first_address.clone(), |member| member.peer.clone())
+            .map_or_else(|| self.initial_address.clone(), |member| member.peer.clone())
     }
 
     fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<RaftTypes> {
@@ -94,7 +94,7 @@ impl PeerNetwork {
         }
     }
 
-    fn failed(&self, action: RPCTypes, error: CallError) -> RPCError<RaftTypes> {
+    fn to_rpc_error(&self, action: RPCTypes, error: CallError) -> RPCError<RaftTypes> {
         match error {
             CallError::Timeout { waited, .. } => self.timeout(action, waited).into(),
             error
@@ -105,7 +105,7 @@ impl PeerNetwork {
     }
 }
 
-fn unreadable(error: WireError) -> RPCError<RaftTypes> {
+fn decode_error(error: WireError) -> RPCError<RaftTypes> {
     NetworkError::new(&error).into()
 }
 
@@ -122,14 +122,14 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
         let deadline = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {
-            option.soft_ttl().max(WRITE_DEADLINE)
+            option.soft_ttl().max(MIN_WRITE_TIMEOUT)
         };
         let request = peer::AppendRequest {
             route: self.route(),
-            vote: Some(wire::vote_out(&rpc.vote)),
-            previous: rpc.prev_log_id.as_ref().map(wire::log_id_out),
-            entries: rpc.entries.iter().map(wire::entry_out).collect(),
-            leader_commit: rpc.leader_commit.as_ref().map(wire::log_id_out),
+            vote: Some(wire::encode_vote(&rpc.vote)),
+            previous: rpc.prev_log_id.as_ref().map(wire::encode_log_id),
+            entries: rpc.entries.iter().map(wire::encode_entry).collect(),
+            leader_commit: rpc.leader_commit.as_ref().map(wire::encode_log_id),
         };
         let reply = self
             .shared
@@ -138,8 +138,8 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
                 peer.append_entries(request).await
             })
             .await
-            .map_err(|error| self.failed(RPCTypes::AppendEntries, error))?;
-        append_reply_in(reply).map_err(unreadable)
+            .map_err(|error| self.to_rpc_error(RPCTypes::AppendEntries, error))?;
+        decode_append_reply(reply).map_err(decode_error)
     }
 
     async fn vote(
@@ -155,8 +155,8 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
                 peer.request_vote(request).await
             })
             .await
-            .map_err(|error| self.failed(RPCTypes::Vote, error))?;
-        vote_reply_in(reply).map_err(unreadable)
+            .map_err(|error| self.to_rpc_error(RPCTypes::Vote, error))?;
+        decode_vote_reply(reply).map_err(decode_error)
     }
 
     async fn pre_vote(
@@ -172,8 +172,8 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
                 peer.pre_vote(request).await
             })
             .await
-            .map_err(|error| self.failed(RPCTypes::Vote, error))?;
-        vote_reply_in(reply).map_err(unreadable)
+            .map_err(|error| self.to_rpc_error(RPCTypes::Vote, error))?;
+        decode_vote_reply(reply).map_err(decode_error)
     }
 
     async fn full_snapshot(
@@ -185,8 +185,8 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
     ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
         let request = peer::SnapshotRequest {
             route: self.route(),
-            vote: Some(wire::vote_out(&vote)),
-            snapshot: Some(wire::snapshot_out(&snapshot)),
+            vote: Some(wire::encode_vote(&vote)),
+            snapshot: Some(wire::encode_snapshot(&snapshot)),
         };
         let address = self.address();
         let call = self
@@ -203,7 +203,7 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
             }
             Either::Left((Err(error), _)) => return Err(Unreachable::new(&error).into()),
         };
-        let vote = wire::required(reply.vote, "vote").and_then(wire::vote_in);
+        let vote = wire::required(reply.vote, "vote").and_then(wire::decode_vote);
         Ok(SnapshotResponse::new(
             vote.map_err(|error| NetworkError::new(&error))?,
         ))
@@ -216,8 +216,8 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
     ) -> Result<TransferLeaderResponse<RaftTypes>, RPCError<RaftTypes>> {
         let request = peer::TransferRequest {
             route: self.route(),
-            from_leader: Some(wire::vote_out(req.from_leader())),
-            last_log: req.last_log_id().map(wire::log_id_out),
+            from_leader: Some(wire::encode_vote(req.from_leader())),
+            last_log: req.last_log_id().map(wire::encode_log_id),
         };
         let reply = self
             .shared
@@ -226,8 +226,8 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
                 peer.transfer_leader(request).await
             })
             .await
-            .map_err(|error| self.failed(RPCTypes::TransferLeader, error))?;
-        transfer_reply_in(reply).map_err(unreadable)
+            .map_err(|error| self.to_rpc_error(RPCTypes::TransferLeader, error))?;
+        decode_transfer_reply(reply).map_err(decode_error)
     }
 
     fn backoff(&self) -> Option<Backoff> {
@@ -239,42 +239,42 @@ impl PeerNetwork {
     fn vote_request(&self, rpc: &VoteRequest<RaftTypes>) -> peer::VoteRequest {
         peer::VoteRequest {
             route: self.route(),
-            vote: Some(wire::vote_out(&rpc.vote)),
-            last_log: rpc.last_log_id.as_ref().map(wire::log_id_out),
+            vote: Some(wire::encode_vote(&rpc.vote)),
+            last_log: rpc.last_log_id.as_ref().map(wire::encode_log_id),
             leadership_transfer: rpc.leadership_transfer,
         }
     }
 }
 
-fn append_reply_in(reply: peer::AppendReply) -> Result<AppendEntriesResponse<RaftTypes>, WireError> {
+fn decode_append_reply(reply: peer::AppendReply) -> Result<AppendEntriesResponse<RaftTypes>, WireError> {
     use peer::append_reply::Outcome;
     Ok(match wire::required(reply.outcome, "outcome")? {
         Outcome::Success(_) => AppendEntriesResponse::Success,
         Outcome::Partial(partial) => {
-            AppendEntriesResponse::PartialSuccess(partial.matching.map(wire::log_id_in).transpose()?)
+            AppendEntriesResponse::PartialSuccess(partial.matching.map(wire::decode_log_id).transpose()?)
         }
         Outcome::Conflict(_) => AppendEntriesResponse::Conflict,
-        Outcome::HigherVote(vote) => AppendEntriesResponse::HigherVote(wire::vote_in(vote)?),
+        Outcome::HigherVote(vote) => AppendEntriesResponse::HigherVote(wire::decode_vote(vote)?),
     })
 }
 
-fn vote_reply_in(reply: peer::VoteReply) -> Result<VoteResponse<RaftTypes>, WireError> {
-    let vote = wire::vote_in(wire::required(reply.vote, "vote")?)?;
-    let last_log: Option<LogId> = reply.last_log.map(wire::log_id_in).transpose()?;
+fn decode_vote_reply(reply: peer::VoteReply) -> Result<VoteResponse<RaftTypes>, WireError> {
+    let vote = wire::decode_vote(wire::required(reply.vote, "vote")?)?;
+    let last_log: Option<LogId> = reply.last_log.map(wire::decode_log_id).transpose()?;
     Ok(VoteResponse::new(vote, last_log, reply.granted))
 }
 
-fn transfer_reply_in(reply: peer::TransferReply) -> Result<TransferLeaderResponse<RaftTypes>, WireError> {
+fn decode_transfer_reply(reply: peer::TransferReply) -> Result<TransferLeaderResponse<RaftTypes>, WireError> {
     use peer::transfer_reply::Outcome;
     Ok(match wire::required(reply.outcome, "outcome")? {
         Outcome::Accepted(_) => Ok(()),
         Outcome::VoteChanged(changed) => Err(TransferLeaderError::VoteChanged {
-            expected: wire::vote_in(wire::required(changed.expected, "vote")?)?,
-            actual: wire::vote_in(wire::required(changed.actual, "vote")?)?,
+            expected: wire::decode_vote(wire::required(changed.expected, "vote")?)?,
+            actual: wire::decode_vote(wire::required(changed.actual, "vote")?)?,
         }),
         Outcome::NotFlushed(behind) => Err(TransferLeaderError::LogNotFlushed {
-            expected: behind.expected.map(wire::log_id_in).transpose()?,
-            actual: behind.actual.map(wire::log_id_in).transpose()?,
+            expected: behind.expected.map(wire::decode_log_id).transpose()?,
+            actual: behind.actual.map(wire::decode_log_id).transpose()?,
         }),
     })
 }

@@ -5,11 +5,11 @@ use super::clone_check::SightingSource;
 use super::identity::Identity;
 use super::state_machine::StateView;
 use super::store::DiskHealth;
-use super::too_old::TooOld;
+use super::version_check::TooOld;
 use super::types::{Proposal, Raft, RaftTypes};
-use agent_core::cluster::{Applied, Command, Membership, OtherSite, Rejected, Settings};
+use agent_core::cluster::{Applied, Command, Membership, SourceSite, Rejected, Settings};
 use agent_core::ids::NodeId;
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{Instant, RaftMetrics, ServerState};
@@ -29,8 +29,8 @@ pub(super) struct Node {
     /// A cluster that this node bootstraps waits for an existing data directory instead of running `initdb`.
     pub awaits_data: bool,
     /// The source cluster, if this node bootstraps a standby cluster.
-    pub follows: Option<OtherSite>,
-    pub instance: std::sync::Mutex<Instance>,
+    pub follows: Option<SourceSite>,
+    pub instance: std::sync::Mutex<RaftInstance>,
     pub view: StateView,
     pub channels: PeerChannels,
     pub disk: Arc<DiskHealth>,
@@ -48,7 +48,7 @@ pub(super) struct Node {
 }
 
 /// One run of Raft. A change of its timing starts a new instance.
-pub(super) struct Instance {
+pub(super) struct RaftInstance {
     pub raft: Raft,
     /// How long a leader may rely on the last reply of a majority.
     pub lease: Duration,
@@ -58,7 +58,7 @@ pub(super) struct Instance {
 
 /// The reason why a proposal failed or may have failed.
 #[derive(Debug)]
-pub(super) enum Refusal {
+pub(super) enum ProposalFailure {
     /// The state machine rejected the command.
     Rejected(Rejected),
     /// This node is not the leader, or cannot confirm that it still is. Nothing was changed.
@@ -69,17 +69,17 @@ pub(super) enum Refusal {
     Stopped { detail: String },
 }
 
-impl Refusal {
-    pub fn conflict(id: &str, message: impl Into<String>) -> Refusal {
-        Refusal::Rejected(Rejected::Conflict {
+impl ProposalFailure {
+    pub fn conflict(id: &str, message: impl Into<String>) -> ProposalFailure {
+        ProposalFailure::Rejected(Rejected::Conflict {
             id: id.to_owned(),
             message: message.into(),
         })
     }
 }
 
-impl From<ForwardToLeader<RaftTypes>> for Refusal {
-    fn from(forward: ForwardToLeader<RaftTypes>) -> Refusal {
+impl From<ForwardToLeader<RaftTypes>> for ProposalFailure {
+    fn from(forward: ForwardToLeader<RaftTypes>) -> ProposalFailure {
         let detail = match (&forward.reason, forward.leader_id) {
             (openraft::errors::ForwardReason::NotLeader, Some(leader)) => {
                 format!("the request was redirected to node {leader}, which has not accepted it")
@@ -92,7 +92,7 @@ impl From<ForwardToLeader<RaftTypes>> for Refusal {
                 "the Raft leader has lost contact with the majority".to_owned()
             }
         };
-        Refusal::NotLeader {
+        ProposalFailure::NotLeader {
             leader: forward.leader_id.map(NodeId),
             detail,
         }
@@ -104,7 +104,7 @@ impl Node {
         self.identity.node_id
     }
 
-    pub fn instance(&self) -> MutexGuard<'_, Instance> {
+    pub fn instance(&self) -> MutexGuard<'_, RaftInstance> {
         self.instance.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -128,7 +128,7 @@ impl Node {
         metrics.running_state.is_ok()
             && metrics.state == ServerState::Leader
             && metrics.vote.leader_id.node_id == self.id().0
-            && (self.is_the_majority(&metrics)
+            && (self.is_sole_voter(&metrics)
                 || metrics
                     .last_quorum_acked
                     .is_some_and(|acked| acked.elapsed() < self.instance().lease))
@@ -145,7 +145,7 @@ impl Node {
     }
 
     /// Returns whether this node is the only voter, which needs no replies.
-    fn is_the_majority(&self, metrics: &RaftMetrics<RaftTypes>) -> bool {
+    fn is_sole_voter(&self, metrics: &RaftMetrics<RaftTypes>) -> bool {
         let mut voters = metrics.membership_config.membership().voter_ids().peekable();
         voters.peek().is_some() && voters.all(|voter| voter == self.id().0)
     }
@@ -167,12 +167,12 @@ impl Node {
     }
 
     /// Proposes `command` and waits until it is applied. This node must be the Raft leader.
-    pub async fn propose_here(&self, command: Command, deadline: Duration) -> Result<Applied, Refusal> {
+    pub async fn propose_here(&self, command: Command, deadline: Duration) -> Result<Applied, ProposalFailure> {
         if let Some(detail) = self.stopped() {
-            return Err(Refusal::Stopped { detail });
+            return Err(ProposalFailure::Stopped { detail });
         }
         if self.instance().is_restarting {
-            return Err(Refusal::NotLeader {
+            return Err(ProposalFailure::NotLeader {
                 leader: None,
                 detail: "Raft is restarting with new timeouts".to_owned(),
             });
@@ -180,39 +180,39 @@ impl Node {
         let raft = self.raft();
         let write = raft.client_write(Proposal(command));
         match tokio::time::timeout(deadline, write).await {
-            Err(_) => Err(Refusal::Unknown {
+            Err(_) => Err(ProposalFailure::Unknown {
                 detail: format!(
                     "request was not acknowledged by a majority of the agents within {}",
-                    Span(deadline)
+                    HumanDuration(deadline)
                 ),
             }),
             Ok(Ok(response)) => match response.data.0 {
-                Some(outcome) => outcome.map_err(Refusal::Rejected),
-                None => Err(Refusal::Unknown {
+                Some(outcome) => outcome.map_err(ProposalFailure::Rejected),
+                None => Err(ProposalFailure::Unknown {
                     detail: "the state machine returned no result".to_owned(),
                 }),
             },
-            Ok(Err(error)) => Err(refusal(error)),
+            Ok(Err(error)) => Err(to_proposal_failure(error)),
         }
     }
 }
 
 /// Converts an openraft error into the outcome of the proposal.
-pub(super) fn refusal(error: RaftError<RaftTypes, ClientWriteError<RaftTypes>>) -> Refusal {
+pub(super) fn to_proposal_failure(error: RaftError<RaftTypes, ClientWriteError<RaftTypes>>) -> ProposalFailure {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => forward.into(),
         // The membership change is no longer valid. Nothing was written.
         RaftError::APIError(
             error @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)),
-        ) => Refusal::NotLeader {
+        ) => ProposalFailure::NotLeader {
             leader: None,
             detail: error.to_string(),
         },
-        RaftError::APIError(error @ ClientWriteError::LogEntryDiscarded(_)) => Refusal::Unknown {
+        RaftError::APIError(error @ ClientWriteError::LogEntryDiscarded(_)) => ProposalFailure::Unknown {
             detail: error.to_string(),
         },
         // Raft stopped after accepting the proposal.
-        RaftError::Fatal(fatal) => Refusal::Unknown {
+        RaftError::Fatal(fatal) => ProposalFailure::Unknown {
             detail: format!("Raft has stopped: {fatal}"),
         },
     }

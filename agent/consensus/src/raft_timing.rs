@@ -7,7 +7,7 @@
 use super::config::RaftTiming;
 use super::membership::best_successor;
 use super::network::Network;
-use super::node::{Instance, Node};
+use super::node::{RaftInstance, Node};
 use super::startup::StartError;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{LogContent, LogStore};
@@ -23,22 +23,22 @@ use tokio::time::Instant;
 
 /// The delay before a timing change applies, because a starting node passes through old settings while it applies its
 /// log.
-const SETTLE: Duration = Duration::from_secs(2);
+const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// A leader waits longer, and first transfers leadership to a follower, which has restarted by then.
-const LEADER_SETTLE: Duration = Duration::from_secs(3);
-const TRANSFER: Duration = Duration::from_secs(1);
+const LEADER_RESTART_DELAY: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the state after the snapshot and the whole log, or `None` on a node that has received neither. It may
 /// include uncommitted entries.
 pub(super) fn stored_state(snapshot: &StateView, log: &LogContent) -> Option<ClusterState> {
     let mut state = ClusterState::clone(&snapshot.state());
-    let mut known = snapshot.applied_index() > 0;
+    let mut has_state = snapshot.applied_index() > 0;
     for (_, entry) in log.entries.range(snapshot.applied_index() + 1..) {
         if let Payload::Normal(proposal) = &entry.payload {
-            known |= state.apply(&proposal.0).is_ok();
+            has_state |= state.apply(&proposal.0).is_ok();
         }
     }
-    known.then_some(state)
+    has_state.then_some(state)
 }
 
 /// The components needed to start Raft on this node.
@@ -52,7 +52,7 @@ pub(super) struct Launcher {
 }
 
 /// Keeps the running Raft's timing in line with the cluster's settings.
-pub(super) struct TimingKeeper {
+pub(super) struct TimingUpdater {
     launcher: Launcher,
     running: RaftTiming,
     machine: oneshot::Receiver<StateMachine>,
@@ -64,10 +64,10 @@ impl Launcher {
         self,
         timing: RaftTiming,
         mut machine: StateMachine,
-    ) -> Result<(Instance, TimingKeeper), StartError> {
+    ) -> Result<(RaftInstance, TimingUpdater), StartError> {
         tracing::info!(heartbeat = ?timing.heartbeat, "starting Raft");
-        let own = timing.of_node(self.id);
-        let config = Arc::new(own.raft_config(&self.cluster_name)?);
+        let staggered = timing.staggered_for(self.id);
+        let config = Arc::new(staggered.raft_config(&self.cluster_name)?);
         let reclaimed = machine.reclaim();
         let raft = Raft::new(
             self.id.0,
@@ -78,22 +78,22 @@ impl Launcher {
         )
         .await
         .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
-        let instance = Instance {
+        let instance = RaftInstance {
             raft,
-            lease: own.election_max,
+            lease: staggered.election_max,
             is_restarting: false,
         };
-        let keeper = TimingKeeper {
+        let updater = TimingUpdater {
             launcher: self,
             running: timing,
             machine: reclaimed,
             outdated_since: None,
         };
-        Ok((instance, keeper))
+        Ok((instance, updater))
     }
 }
 
-impl TimingKeeper {
+impl TimingUpdater {
     /// Returns the timing to restart with, once a restart is due. Call it regularly.
     pub async fn due(&mut self, node: &Node) -> Option<RaftTiming> {
         let state = node.view.state();
@@ -105,20 +105,20 @@ impl TimingKeeper {
         let outdated_for = self.outdated_since.get_or_insert_with(Instant::now).elapsed();
         let metrics = node.metrics();
         if metrics.state != ServerState::Leader {
-            return (outdated_for > SETTLE).then_some(wanted);
+            return (outdated_for > RESTART_DELAY).then_some(wanted);
         }
-        if outdated_for > LEADER_SETTLE + TRANSFER {
+        if outdated_for > LEADER_RESTART_DELAY + TRANSFER_TIMEOUT {
             return Some(wanted);
         }
-        if let Some(to) = best_successor(&metrics, node.id()).filter(|_| outdated_for > LEADER_SETTLE) {
+        if let Some(to) = best_successor(&metrics, node.id()).filter(|_| outdated_for > LEADER_RESTART_DELAY) {
             // If this fails, the restart costs an election.
-            drop(tokio::time::timeout(TRANSFER, node.raft().trigger().transfer_leader(to.0)).await);
+            drop(tokio::time::timeout(TRANSFER_TIMEOUT, node.raft().trigger().transfer_leader(to.0)).await);
         }
         None
     }
 
     /// Replaces the node's Raft instance. After an error or cancellation, the node has no running instance.
-    pub async fn restart(self, node: &Node, timing: RaftTiming) -> Result<TimingKeeper, StartError> {
+    pub async fn restart(self, node: &Node, timing: RaftTiming) -> Result<TimingUpdater, StartError> {
         node.instance().is_restarting = true;
         drop(node.raft().shutdown().await);
         let machine = self
@@ -127,12 +127,12 @@ impl TimingKeeper {
             .map_err(|_| StartError::Raft("the state machine was lost".to_owned()))?;
         let flushed = self.launcher.store.flush().await;
         flushed.map_err(|error| StartError::Raft(error.to_string()))?;
-        let (instance, keeper) = self.launcher.start(timing, machine).await?;
+        let (instance, updater) = self.launcher.start(timing, machine).await?;
         let old = std::mem::replace(&mut *node.instance(), instance);
         drop(old);
         if node.shutting_down.load(Ordering::SeqCst) {
             drop(node.raft().shutdown().await);
         }
-        Ok(keeper)
+        Ok(updater)
     }
 }

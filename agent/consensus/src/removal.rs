@@ -1,7 +1,7 @@
 //! Removes a member on the Raft leader, and detects the removal of this node.
 
 use super::membership::{best_successor_among, change, hello};
-use super::node::{Node, Refusal, wall_time};
+use super::node::{Node, ProposalFailure, wall_time};
 use agent_core::cluster::{Applied, ClusterState, Command, Membership, RemovalStep};
 use agent_core::ids::{NodeId, RequestId};
 use agent_ports::durable;
@@ -17,41 +17,41 @@ use tokio::time::Instant;
 
 /// This file in the state directory records that the node has learned of its removal.
 const REMOVED_FILE: &str = "removed";
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The part of a deadline that is reserved for the last log entry and the reply.
 const REPLY_MARGIN: Duration = Duration::from_millis(500);
 /// How long a running node may take to learn of its removal before the request returns anyway.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a node without contact to a Raft leader asks whether it is still a member.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Removes a member. This node must be the Raft leader.
-pub(super) async fn remove_here(
+pub(super) async fn remove_as_leader(
     node: &Node,
     request: RequestId,
-    gone: NodeId,
+    leaving: NodeId,
     deadline: Duration,
-) -> Result<(), Refusal> {
+) -> Result<(), ProposalFailure> {
     let command = Command::RemoveMember {
         request,
-        node: gone,
+        node: leaving,
         at: wall_time(),
     };
-    leave_group_then(node, gone, command, deadline).await.map(drop)
+    leave_group_then(node, leaving, command, deadline).await.map(drop)
 }
 
-/// Revokes the vote of `gone`, waits until the lease no longer needs it, and proposes `command`, which deletes the member.
-/// If this stops halfway, `gone` is still a member, and the Raft leader restores its vote.
+/// Revokes the vote of `leaving`, waits until the lease no longer needs it, and proposes `command`, which deletes the member.
+/// If this stops halfway, `leaving` is still a member, and the Raft leader restores its vote.
 pub(super) async fn leave_group_then(
     node: &Node,
-    gone: NodeId,
+    leaving: NodeId,
     command: Command,
     deadline: Duration,
-) -> Result<Applied, Refusal> {
+) -> Result<Applied, ProposalFailure> {
     let until = Instant::now() + deadline;
     let _changing = tokio::time::timeout(deadline, node.membership.lock())
         .await
-        .map_err(|_| Refusal::NotLeader {
+        .map_err(|_| ProposalFailure::NotLeader {
             leader: Some(node.id()),
             detail: "another membership change is in progress".to_owned(),
         })?;
@@ -61,59 +61,59 @@ pub(super) async fn leave_group_then(
     loop {
         let metrics = node.metrics();
         let state = node.view.state();
-        (*state).clone().apply(&command).map_err(Refusal::Rejected)?;
+        (*state).clone().apply(&command).map_err(ProposalFailure::Rejected)?;
         let group = &metrics.membership_config;
         let is_applied = *group.log_id() <= metrics.last_applied;
         if !is_applied || group.membership().get_joint_config().len() > 1 {
-            return Err(Refusal::NotLeader {
+            return Err(ProposalFailure::NotLeader {
                 leader: Some(node.id()),
                 detail: "another membership change is in progress".to_owned(),
             });
         }
-        let step = state.next_removal_step(gone, &responding);
-        match step.map_err(Refusal::Rejected)? {
-            RemovalStep::RevokeVote if gone == node.id() => {
+        let step = state.next_removal_step(leaving, &responding);
+        match step.map_err(ProposalFailure::Rejected)? {
+            RemovalStep::RevokeVote if leaving == node.id() => {
                 return Err(transfer_leadership(node, &responding).await);
             }
             RemovalStep::RevokeVote => {
-                tracing::info!(node = %gone, name = state.name_of(gone), "revoking the node's Raft vote");
-                change(node, &metrics, ChangeMembers::RemoveVoters([gone.0].into())).await?;
+                tracing::info!(node = %leaving, name = state.name_of(leaving), "revoking the node's Raft vote");
+                change(node, &metrics, ChangeMembers::RemoveVoters([leaving.0].into())).await?;
             }
             RemovalStep::AwaitLease if Instant::now() + REPLY_MARGIN >= until => {
-                return Err(Refusal::conflict(
+                return Err(ProposalFailure::conflict(
                     "voters-unsettled",
                     format!(
                         "could not remove node \"{}\": the primary did not renew its lease with the remaining \
                          voters; the node is still a member, so keep its agent running and run \"pgctl explain\"",
-                        state.name_of(gone)
+                        state.name_of(leaving)
                     ),
                 ));
             }
             RemovalStep::AwaitLease => require_leadership(node)?,
             RemovalStep::Delete => break,
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let applied = node.propose_here(command, deadline).await?;
-    if let Some(member) = before.members.get(&gone).filter(|_| responding.contains(&gone)) {
+    if let Some(member) = before.members.get(&leaving).filter(|_| responding.contains(&leaving)) {
         // The node receives the log as a learner for as long as the lock is held. Older agents report no members.
         let notified = async {
             while let Some(reply) = hello(node, member).await
-                && reply.member_ids.contains(&gone.0)
+                && reply.member_ids.contains(&leaving.0)
             {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let left = until.saturating_duration_since(Instant::now() + REPLY_MARGIN);
-        drop(tokio::time::timeout(NOTIFY_TIMEOUT.min(left), notified).await);
+        let remaining = until.saturating_duration_since(Instant::now() + REPLY_MARGIN);
+        drop(tokio::time::timeout(NOTIFY_TIMEOUT.min(remaining), notified).await);
     }
     Ok(applied)
 }
 
-fn require_leadership(node: &Node) -> Result<(), Refusal> {
+fn require_leadership(node: &Node) -> Result<(), ProposalFailure> {
     match node.leads() {
         true => Ok(()),
-        false => Err(Refusal::NotLeader {
+        false => Err(ProposalFailure::NotLeader {
             leader: node.raft_leader().filter(|leader| *leader != node.id()),
             detail: "this node is not the Raft leader".to_owned(),
         }),
@@ -134,17 +134,17 @@ async fn responding(node: &Node, state: &ClusterState) -> BTreeSet<NodeId> {
 }
 
 /// Transfers leadership to a responding voter. The returned error makes the caller retry at the new leader.
-async fn transfer_leadership(node: &Node, responding: &BTreeSet<NodeId>) -> Refusal {
+async fn transfer_leadership(node: &Node, responding: &BTreeSet<NodeId>) -> ProposalFailure {
     let next = best_successor_among(&node.metrics(), |id| id != node.id() && responding.contains(&id));
     let Some(next) = next else {
-        return Refusal::NotLeader {
+        return ProposalFailure::NotLeader {
             leader: None,
             detail: "no other voter can become the Raft leader now".to_owned(),
         };
     };
     tracing::info!(to = %next, "transferring Raft leadership before leaving the group");
     drop(node.raft().trigger().transfer_leader(next.0).await);
-    Refusal::NotLeader {
+    ProposalFailure::NotLeader {
         leader: Some(next),
         detail: "Raft leadership transfer is in progress".to_owned(),
     }
@@ -154,7 +154,7 @@ async fn transfer_leadership(node: &Node, responding: &BTreeSet<NodeId>) -> Refu
 pub(super) async fn watch_own_membership(node: Arc<Node>, state_dir: PathBuf) {
     let marker = state_dir.join(REMOVED_FILE);
     if marker.exists() {
-        return note_removal(&node);
+        return mark_removed(&node);
     }
     let me = node.id();
     let mut is_first = true;
@@ -173,24 +173,24 @@ pub(super) async fn watch_own_membership(node: Arc<Node>, state_dir: PathBuf) {
         }
         if state.cluster_id.is_empty() {
             // The log has not been applied yet, so there was no member to ask.
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         is_first = false;
         node.own_membership.send_replace(Membership::Member);
         let mut states = node.view.watch();
         let removed = async { states.wait_for(|state| state.was_removed(me)).await.is_ok() };
-        if tokio::time::timeout(CHECK_EVERY, removed).await == Ok(false) {
+        if tokio::time::timeout(MEMBERSHIP_CHECK_INTERVAL, removed).await == Ok(false) {
             return;
         }
     }
-    note_removal(&node);
+    mark_removed(&node);
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || durable::replace(&marker, b"")).await {
         tracing::warn!(%error, "could not record the removal in the state directory");
     }
 }
 
-fn note_removal(node: &Node) {
+fn mark_removed(node: &Node) {
     node.own_membership.send_replace(Membership::Removed);
     tracing::warn!(
         "this node was removed from the cluster; stop its agent, and empty its state directory before adding it again"

@@ -4,9 +4,9 @@ use super::admission;
 use super::clone_check;
 use super::identity::{FORMAT, Identity, IdentityError};
 use super::membership;
-use super::node::{Node, Refusal};
+use super::node::{Node, ProposalFailure};
 use super::removal;
-use super::startup::Room;
+use super::startup::RpcContext;
 use super::types::{RaftTypes, Vote};
 use super::wire::{self, WireError};
 use agent_core::cluster::{Applied, Command, Member};
@@ -23,13 +23,13 @@ use std::time::Duration;
 use tonic::Status;
 
 /// The timeout for forwarding a join request to the Raft leader.
-const PASS_ON_DEADLINE: Duration = Duration::from_secs(7);
+const FORWARD_JOIN_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Handles the consensus part of the peer service. It works even before this node belongs to a cluster. Clones share
 /// their state.
 #[derive(Clone)]
 pub struct RaftRpc {
-    room: Arc<Room>,
+    context: Arc<RpcContext>,
 }
 
 impl From<WireError> for Status {
@@ -44,8 +44,8 @@ impl From<WireError> for Status {
 }
 
 impl RaftRpc {
-    pub(super) fn new(room: Arc<Room>) -> RaftRpc {
-        RaftRpc { room }
+    pub(super) fn new(context: Arc<RpcContext>) -> RaftRpc {
+        RaftRpc { context }
     }
 
     // --- joining ---
@@ -53,27 +53,27 @@ impl RaftRpc {
     /// Reports this node's identity and its view of the cluster.
     #[must_use]
     pub fn handle_hello(&self, request: &peer::HelloRequest) -> peer::HelloReply {
-        let room = &self.room;
-        if request.cluster_name != room.config.cluster_name {
+        let context = &self.context;
+        if request.cluster_name != context.config.cluster_name {
             tracing::debug!(
                 from = request.from,
                 cluster = request.cluster_name,
                 "received a discovery request from an agent of another cluster"
             );
         }
-        let identity = room.card.get();
-        let node = room.node();
+        let identity = context.identity_store.get();
+        let node = context.node();
         let state = node.as_ref().map(|node| node.view.state()).unwrap_or_default();
         peer::HelloReply {
-            cluster_name: room.config.cluster_name.clone(),
+            cluster_name: context.config.cluster_name.clone(),
             cluster_id: identity
                 .as_ref()
                 .map(|identity| identity.cluster_id.clone())
                 .unwrap_or_default(),
             node_id: identity.map(|identity| identity.node_id.0).unwrap_or_default(),
-            name: room.config.member.name.clone(),
-            members_hash: room.members_hash.clone(),
-            members: room
+            name: context.config.member.name.clone(),
+            members_hash: context.members_hash.clone(),
+            members: context
                 .members
                 .iter()
                 .map(|member| peer::ConfiguredMember {
@@ -84,8 +84,8 @@ impl RaftRpc {
                 .collect(),
             member_ids: state.members.keys().map(|id| id.0).collect(),
             next_node_id: state.next_node,
-            start_id: room.config.start_id,
-            member: wire::to_json(&room.config.member),
+            start_id: context.config.start_id,
+            member: wire::to_json(&context.config.member),
             raft_running: node.is_some(),
             has_leader: node.as_ref().is_some_and(|node| node.is_in_contact()),
             sightings: node.as_deref().map(clone_check::sightings).unwrap_or_default(),
@@ -114,7 +114,7 @@ impl RaftRpc {
         request: peer::AdoptRequest,
         founding_members: BTreeMap<NodeId, Member>,
     ) -> Result<(), String> {
-        let (room, config) = (&self.room, &self.room.config);
+        let (context, config) = (&self.context, &self.context.config);
         if request.cluster_name != config.cluster_name {
             return Err(format!(
                 "node belongs to cluster \"{}\", not \"{}\"",
@@ -127,7 +127,7 @@ impl RaftRpc {
                 config.member.name, request.name
             ));
         }
-        if request.members_hash != room.members_hash {
+        if request.members_hash != context.members_hash {
             return Err("node has a different member list".to_owned());
         }
         if request.cluster_id.is_empty() || request.node_id == 0 {
@@ -141,8 +141,8 @@ impl RaftRpc {
             founding_members,
             founder: false,
         };
-        room.card.take(identity).await.map_err(|error| match error {
-            IdentityError::Taken(_) => format!(
+        context.identity_store.assign(identity).await.map_err(|error| match error {
+            IdentityError::AlreadyAssigned(_) => format!(
                 "{error}; if the bootstrap of that cluster never completed because its first node lost \
                  its state, stop all agents, move their state directories aside and restart them"
             ),
@@ -152,23 +152,23 @@ impl RaftRpc {
 
     /// Admits a node, or forwards its request to the Raft leader.
     pub async fn handle_join(&self, request: peer::JoinRequest) -> peer::JoinReply {
-        let later = |why: String| peer::JoinReply {
+        let retry_later = |why: String| peer::JoinReply {
             answer: Some(peer::join_reply::Answer::Later(why)),
         };
-        let room = &self.room;
-        if request.cluster_name != room.config.cluster_name {
+        let context = &self.context;
+        if request.cluster_name != context.config.cluster_name {
             let why = format!(
                 "this agent belongs to cluster \"{}\", not \"{}\"",
-                room.config.cluster_name, request.cluster_name
+                context.config.cluster_name, request.cluster_name
             );
             return peer::JoinReply {
                 answer: Some(peer::join_reply::Answer::Refused(why)),
             };
         }
-        let Some(node) = room.node() else {
-            return later(format!(
+        let Some(node) = context.node() else {
+            return retry_later(format!(
                 "node \"{}\" is not part of a running cluster yet",
-                room.config.member.name
+                context.config.member.name
             ));
         };
         if node.leads() {
@@ -178,22 +178,22 @@ impl RaftRpc {
             .raft_leader()
             .filter(|leader| *leader != node.id() && !request.passed_on);
         let Some(address) = leader.and_then(|leader| address_of(&node, leader)) else {
-            return later(format!(
+            return retry_later(format!(
                 "no Raft leader is known to node \"{}\"",
-                room.config.member.name
+                context.config.member.name
             ));
         };
         let request = peer::JoinRequest {
             passed_on: true,
             ..request
         };
-        let passed_on = node
+        let forwarded = node
             .channels
-            .call(&address, PASS_ON_DEADLINE, |mut peer| async move {
+            .call(&address, FORWARD_JOIN_TIMEOUT, |mut peer| async move {
                 peer.join(request).await
             })
             .await;
-        passed_on.unwrap_or_else(|error| later(error.to_string()))
+        forwarded.unwrap_or_else(|error| retry_later(error.to_string()))
     }
 
     // --- Raft ---
@@ -203,24 +203,24 @@ impl RaftRpc {
     /// # Errors
     /// Fails if the message is not for this node or cannot be decoded, or if Raft is not running.
     pub async fn handle_append(&self, request: peer::AppendRequest) -> Result<peer::AppendReply, Status> {
-        let node = self.receive(request.route.as_ref())?;
+        let node = self.check_route(request.route.as_ref())?;
         node.last_append.send_replace(Some(std::time::Instant::now()));
-        let vote = wire::vote_in(wire::required(request.vote, "vote")?)?;
-        let entries: Result<Vec<_>, WireError> = request.entries.into_iter().map(wire::entry_in).collect();
+        let vote = wire::decode_vote(wire::required(request.vote, "vote")?)?;
+        let entries: Result<Vec<_>, WireError> = request.entries.into_iter().map(wire::decode_entry).collect();
         let rpc = AppendEntriesRequest {
             vote,
-            prev_log_id: request.previous.map(wire::log_id_in).transpose()?,
-            entries: entries.map_err(|error| left_behind(&node, request.route.as_ref(), &vote, error))?,
-            leader_commit: request.leader_commit.map(wire::log_id_in).transpose()?,
+            prev_log_id: request.previous.map(wire::decode_log_id).transpose()?,
+            entries: entries.map_err(|error| reject_undecodable(&node, request.route.as_ref(), &vote, error))?,
+            leader_commit: request.leader_commit.map(wire::decode_log_id).transpose()?,
         };
         use peer::append_reply::Outcome;
-        let outcome = match node.raft().append_entries(rpc).await.map_err(stopped)? {
+        let outcome = match node.raft().append_entries(rpc).await.map_err(stopped_status)? {
             AppendEntriesResponse::Success => Outcome::Success(peer::Done {}),
             AppendEntriesResponse::PartialSuccess(matching) => Outcome::Partial(peer::PartialSuccess {
-                matching: matching.as_ref().map(wire::log_id_out),
+                matching: matching.as_ref().map(wire::encode_log_id),
             }),
             AppendEntriesResponse::Conflict => Outcome::Conflict(peer::Done {}),
-            AppendEntriesResponse::HigherVote(vote) => Outcome::HigherVote(wire::vote_out(&vote)),
+            AppendEntriesResponse::HigherVote(vote) => Outcome::HigherVote(wire::encode_vote(&vote)),
         };
         Ok(peer::AppendReply {
             outcome: Some(outcome),
@@ -229,24 +229,24 @@ impl RaftRpc {
 
     /// Handles a vote request. Fails like [`RaftRpc::handle_append`].
     pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, Status> {
-        let node = self.receive(request.route.as_ref())?;
+        let node = self.check_route(request.route.as_ref())?;
         let reply = node
             .raft()
-            .vote(vote_request_in(request)?)
+            .vote(decode_vote_request(request)?)
             .await
-            .map_err(stopped)?;
-        Ok(vote_reply_out(&reply))
+            .map_err(stopped_status)?;
+        Ok(encode_vote_reply(&reply))
     }
 
     /// Handles a pre-vote request. Fails like [`RaftRpc::handle_append`].
     pub async fn handle_pre_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, Status> {
-        let node = self.receive(request.route.as_ref())?;
+        let node = self.check_route(request.route.as_ref())?;
         let reply = node
             .raft()
-            .pre_vote(vote_request_in(request)?)
+            .pre_vote(decode_vote_request(request)?)
             .await
-            .map_err(stopped)?;
-        Ok(vote_reply_out(&reply))
+            .map_err(stopped_status)?;
+        Ok(encode_vote_reply(&reply))
     }
 
     /// Installs a snapshot in place of entries that the leader no longer has. Fails like [`RaftRpc::handle_append`].
@@ -254,11 +254,11 @@ impl RaftRpc {
         &self,
         request: peer::SnapshotRequest,
     ) -> Result<peer::SnapshotReply, Status> {
-        let node = self.receive(request.route.as_ref())?;
-        let vote = wire::vote_in(wire::required(request.vote, "vote")?)?;
-        let snapshot = wire::snapshot_in(wire::required(request.snapshot, "snapshot")?)?;
-        if let Err(error @ WireError::TooOld(_)) = wire::state_in(&snapshot.snapshot) {
-            return Err(left_behind(&node, request.route.as_ref(), &vote, error));
+        let node = self.check_route(request.route.as_ref())?;
+        let vote = wire::decode_vote(wire::required(request.vote, "vote")?)?;
+        let snapshot = wire::decode_snapshot(wire::required(request.snapshot, "snapshot")?)?;
+        if let Err(error @ WireError::TooOld(_)) = wire::decode_state(&snapshot.snapshot) {
+            return Err(reject_undecodable(&node, request.route.as_ref(), &vote, error));
         }
         let reply = node
             .raft()
@@ -266,7 +266,7 @@ impl RaftRpc {
             .await
             .map_err(|fatal| Status::unavailable(format!("Raft has stopped on this node: {fatal}")))?;
         Ok(peer::SnapshotReply {
-            vote: Some(wire::vote_out(&reply.vote)),
+            vote: Some(wire::encode_vote(&reply.vote)),
         })
     }
 
@@ -275,12 +275,12 @@ impl RaftRpc {
         &self,
         request: peer::TransferRequest,
     ) -> Result<peer::TransferReply, Status> {
-        let node = self.receive(request.route.as_ref())?;
-        let from = wire::vote_in(wire::required(request.from_leader, "vote")?)?;
+        let node = self.check_route(request.route.as_ref())?;
+        let from = wire::decode_vote(wire::required(request.from_leader, "vote")?)?;
         let rpc = TransferLeaderRequest::<RaftTypes>::new(
             from,
             node.id().0,
-            request.last_log.map(wire::log_id_in).transpose()?,
+            request.last_log.map(wire::decode_log_id).transpose()?,
         );
         let reply = node
             .raft()
@@ -292,14 +292,14 @@ impl RaftRpc {
             Ok(()) => Outcome::Accepted(peer::Done {}),
             Err(TransferLeaderError::VoteChanged { expected, actual }) => {
                 Outcome::VoteChanged(peer::VoteChanged {
-                    expected: Some(wire::vote_out(&expected)),
-                    actual: Some(wire::vote_out(&actual)),
+                    expected: Some(wire::encode_vote(&expected)),
+                    actual: Some(wire::encode_vote(&actual)),
                 })
             }
             Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
                 Outcome::NotFlushed(peer::NotFlushed {
-                    expected: expected.as_ref().map(wire::log_id_out),
-                    actual: actual.as_ref().map(wire::log_id_out),
+                    expected: expected.as_ref().map(wire::encode_log_id),
+                    actual: actual.as_ref().map(wire::encode_log_id),
                 })
             }
         };
@@ -315,19 +315,19 @@ impl RaftRpc {
     /// # Errors
     /// Fails if the message is not for this node or cannot be decoded.
     pub async fn handle_forward(&self, request: peer::ForwardRequest) -> Result<peer::ForwardReply, Status> {
-        let node = self.receive(request.route.as_ref())?;
+        let node = self.check_route(request.route.as_ref())?;
         let change = Change::from_message(wire::required(request.change, "change")?)?;
-        let outcome = perform_here(&node, change, Duration::from_millis(request.deadline_ms)).await;
+        let outcome = apply_as_leader(&node, change, Duration::from_millis(request.deadline_ms)).await;
         use peer::forward_reply::Outcome;
         let outcome = match outcome {
             Ok(applied) => Outcome::Applied(wire::to_json(&applied)),
-            Err(Refusal::Rejected(rejected)) => Outcome::Rejected(wire::to_json(&rejected)),
-            Err(Refusal::NotLeader { leader, detail }) => Outcome::NotLeader(peer::NotLeader {
+            Err(ProposalFailure::Rejected(rejected)) => Outcome::Rejected(wire::to_json(&rejected)),
+            Err(ProposalFailure::NotLeader { leader, detail }) => Outcome::NotLeader(peer::NotLeader {
                 leader: leader.map_or(0, |leader| leader.0),
                 detail,
             }),
-            Err(Refusal::Unknown { detail }) => Outcome::Unknown(detail),
-            Err(Refusal::Stopped { detail }) => Outcome::Stopped(detail),
+            Err(ProposalFailure::Unknown { detail }) => Outcome::Unknown(detail),
+            Err(ProposalFailure::Stopped { detail }) => Outcome::Stopped(detail),
         };
         Ok(peer::ForwardReply {
             outcome: Some(outcome),
@@ -336,10 +336,10 @@ impl RaftRpc {
     }
 
     /// Checks that a message is addressed to this node, and returns the running Raft node.
-    fn receive(&self, route: Option<&peer::Route>) -> Result<Arc<Node>, Status> {
+    fn check_route(&self, route: Option<&peer::Route>) -> Result<Arc<Node>, Status> {
         let route = wire::required(route, "route")?;
-        let name = &self.room.config.member.name;
-        let Some(identity) = self.room.card.get() else {
+        let name = &self.context.config.member.name;
+        let Some(identity) = self.context.identity_store.get() else {
             return Err(Status::failed_precondition(format!(
                 "node \"{name}\" does not belong to a cluster yet"
             )));
@@ -363,7 +363,7 @@ impl RaftRpc {
                 identity.node_id
             )));
         }
-        self.room
+        self.context
             .node()
             .ok_or_else(|| Status::unavailable(format!("node \"{name}\" has not started Raft yet")))
     }
@@ -371,9 +371,9 @@ impl RaftRpc {
 
 /// Rejects a message that cannot be decoded. If it is from the Raft leader and needs a newer agent, also marks this
 /// agent as too old so that it exits. It would otherwise keep answering heartbeats without being able to follow.
-fn left_behind(node: &Node, route: Option<&peer::Route>, vote: &Vote, error: WireError) -> Status {
-    let leads = vote.committed && vote.leader_id.term >= node.metrics().vote.leader_id.term;
-    let sender = route.filter(|route| leads && route.from == vote.leader_id.node_id);
+fn reject_undecodable(node: &Node, route: Option<&peer::Route>, vote: &Vote, error: WireError) -> Status {
+    let is_from_leader = vote.committed && vote.leader_id.term >= node.metrics().vote.leader_id.term;
+    let sender = route.filter(|route| is_from_leader && route.from == vote.leader_id.node_id);
     if let (WireError::TooOld(what), Some(sender)) = (&error, sender) {
         // Keep the first reason.
         let _ = node
@@ -383,23 +383,23 @@ fn left_behind(node: &Node, route: Option<&peer::Route>, vote: &Vote, error: Wir
     error.into()
 }
 
-fn stopped(error: RaftError<RaftTypes>) -> Status {
+fn stopped_status(error: RaftError<RaftTypes>) -> Status {
     Status::unavailable(format!("Raft has stopped on this node: {error}"))
 }
 
-fn vote_request_in(request: peer::VoteRequest) -> Result<VoteRequest<RaftTypes>, WireError> {
+fn decode_vote_request(request: peer::VoteRequest) -> Result<VoteRequest<RaftTypes>, WireError> {
     Ok(VoteRequest {
-        vote: wire::vote_in(wire::required(request.vote, "vote")?)?,
-        last_log_id: request.last_log.map(wire::log_id_in).transpose()?,
+        vote: wire::decode_vote(wire::required(request.vote, "vote")?)?,
+        last_log_id: request.last_log.map(wire::decode_log_id).transpose()?,
         leadership_transfer: request.leadership_transfer,
     })
 }
 
-fn vote_reply_out(reply: &VoteResponse<RaftTypes>) -> peer::VoteReply {
+fn encode_vote_reply(reply: &VoteResponse<RaftTypes>) -> peer::VoteReply {
     peer::VoteReply {
-        vote: Some(wire::vote_out(&reply.vote)),
+        vote: Some(wire::encode_vote(&reply.vote)),
         granted: reply.vote_granted,
-        last_log: reply.last_log_id.as_ref().map(wire::log_id_out),
+        last_log: reply.last_log_id.as_ref().map(wire::encode_log_id),
     }
 }
 
@@ -426,7 +426,7 @@ pub(super) enum Change {
 
 impl Change {
     /// Returns whether the state machine applies the change only once, however often it is sent.
-    pub fn may_be_repeated(&self) -> bool {
+    pub fn is_idempotent(&self) -> bool {
         match self {
             Change::Propose(command) => command.request().is_some(),
             Change::AddMember { .. } | Change::RemoveMember { .. } => true,
@@ -451,7 +451,7 @@ impl Change {
     fn from_message(message: peer::forward_request::Change) -> Result<Change, WireError> {
         use peer::forward_request::Change as Message;
         Ok(match message {
-            Message::Command(json) => Change::Propose(Box::new(wire::command_in(&json)?)),
+            Message::Command(json) => Change::Propose(Box::new(wire::decode_command(&json)?)),
             Message::AddMember(add) => Change::AddMember {
                 request: RequestId(add.request),
                 member: wire::from_json(&add.member, "member")?,
@@ -465,17 +465,17 @@ impl Change {
 }
 
 /// Makes `change`. This node must be the Raft leader.
-pub(super) async fn perform_here(
+pub(super) async fn apply_as_leader(
     node: &Node,
     change: Change,
     deadline: Duration,
-) -> Result<Applied, Refusal> {
+) -> Result<Applied, ProposalFailure> {
     match change {
         Change::Propose(command) => node.propose_here(*command, deadline).await,
-        Change::AddMember { request, member } => membership::add_here(node, request, member, deadline)
+        Change::AddMember { request, member } => membership::add_as_leader(node, request, member, deadline)
             .await
-            .map(|number| Applied::Member { node: number }),
-        Change::RemoveMember { request, node: gone } => removal::remove_here(node, request, gone, deadline)
+            .map(|node_id| Applied::Member { node: node_id }),
+        Change::RemoveMember { request, node: leaving } => removal::remove_as_leader(node, request, leaving, deadline)
             .await
             .map(|()| Applied::Done),
     }

@@ -1,6 +1,6 @@
 //! Exposes the consensus part of the peer service over gRPC.
 
-use super::channels::MESSAGE_MAX;
+use super::channels::MAX_MESSAGE_BYTES;
 use super::rpc::RaftRpc;
 use proto::peer;
 use proto::peer::peer_server::{Peer, PeerServer};
@@ -10,8 +10,8 @@ use tonic::{Request, Response, Status};
 #[must_use]
 pub fn peer_server(rpc: RaftRpc) -> PeerServer<RaftRpc> {
     PeerServer::new(rpc)
-        .max_decoding_message_size(MESSAGE_MAX)
-        .max_encoding_message_size(MESSAGE_MAX)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 #[tonic::async_trait]

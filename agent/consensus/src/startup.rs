@@ -5,7 +5,7 @@ use super::channels::PeerChannels;
 use super::clone_check::{self, CloneError};
 use super::config::{InitialMember, RaftTiming, StartConfig};
 use super::handle::ConsensusHandle;
-use super::identity::{self, Identity, IdentityCard, IdentityError};
+use super::identity::{self, Identity, IdentityStore, IdentityError};
 use super::join;
 use super::membership;
 use super::network::Network;
@@ -16,7 +16,7 @@ use super::rpc::RaftRpc;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{Directory, LogStore, OpenError, SNAPSHOT_FILE, StateDir};
 use super::supervisor::{self, RaftHealth};
-use super::too_old;
+use super::version_check;
 use super::types::RaftNode;
 use super::wire::WireError;
 use agent_core::cluster::Membership;
@@ -28,20 +28,20 @@ use tokio::sync::{Mutex, watch};
 
 /// The consensus layer before Raft runs. It can answer other agents immediately, while it waits for this node to belong
 /// to a cluster.
-pub struct ConsensusRoom {
-    room: Arc<Room>,
+pub struct ConsensusStartup {
+    context: Arc<RpcContext>,
     store: LogStore,
     machine: StateMachine,
     view: StateView,
 }
 
 /// The state that the handlers of peer requests share.
-pub(super) struct Room {
+pub(super) struct RpcContext {
     pub config: StartConfig,
     /// The configured members, sorted by name.
     pub members: Vec<InitialMember>,
     pub members_hash: String,
-    pub card: IdentityCard,
+    pub identity_store: IdentityStore,
     pub channels: PeerChannels,
     node: OnceLock<Arc<Node>>,
     waiting_for: watch::Sender<Vec<String>>,
@@ -59,42 +59,42 @@ pub enum StartError {
 }
 
 /// How often unchanged reasons for waiting are logged again.
-const SAY_AGAIN: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Nodes normally start some seconds apart. A longer wait is logged as a warning.
 const WARN_AFTER: Duration = Duration::from_secs(60);
 
-impl ConsensusRoom {
+impl ConsensusStartup {
     /// Opens the state directory. Starts only the thread that writes to it.
     ///
     /// # Errors
     /// Fails if another agent uses the directory, or its content is damaged, incomplete, too new for this agent, or
     /// belongs to another node. Each error includes a hint.
-    pub fn open(config: StartConfig) -> Result<ConsensusRoom, OpenError> {
+    pub fn open(config: StartConfig) -> Result<ConsensusStartup, OpenError> {
         let directory = StateDir::open(&config.state_dir)?;
-        ConsensusRoom::open_in(config, Box::new(directory))
+        ConsensusStartup::open_in(config, Box::new(directory))
     }
 
-    /// Like [`ConsensusRoom::open`], with the log and snapshot in `directory`, which a test can make slow or faulty.
-    pub fn open_in(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusRoom, OpenError> {
+    /// Like [`ConsensusStartup::open`], with the log and snapshot in `directory`, which a test can make slow or faulty.
+    pub fn open_in(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusStartup, OpenError> {
         let state_dir = config.state_dir.clone();
-        let room = ConsensusRoom::read(config, directory).map_err(|error| match error {
+        let context = ConsensusStartup::load(config, directory).map_err(|error| match error {
             OpenError::TooOld { path, what } => OpenError::TooOld {
                 path,
-                what: what.understood_by(&too_old::last_version(&state_dir)),
+                what: what.understood_by(&version_check::last_version(&state_dir)),
             },
             other => other,
         })?;
-        too_old::note_version(&state_dir).map_err(|source| OpenError::Io {
+        version_check::record_version(&state_dir).map_err(|source| OpenError::Io {
             what: "could not record the agent version in",
             path: state_dir.display().to_string(),
             source,
         })?;
-        Ok(room)
+        Ok(context)
     }
 
-    fn read(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusRoom, OpenError> {
-        let card = IdentityCard::open(&config.state_dir, &config.member.name)?;
-        let identity = card.get();
+    fn load(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusStartup, OpenError> {
+        let identity_store = IdentityStore::open(&config.state_dir, &config.member.name)?;
+        let identity = identity_store.get();
         // The log is created before a node can get an identity. With an identity, a missing log was therefore lost.
         let (store, worker, snapshot) = LogStore::open(directory, identity.is_none())?;
         let fresh = snapshot.is_none() && store.content().is_fresh();
@@ -117,47 +117,47 @@ impl ConsensusRoom {
         })?;
         let mut members = config.members.clone();
         members.sort();
-        let room = Room {
+        let context = RpcContext {
             members_hash: bootstrap::members_hash(&members),
             members,
-            card,
+            identity_store,
             channels: PeerChannels::new(config.connector.clone()),
             node: OnceLock::new(),
             waiting_for: watch::channel(Vec::new()).0,
             config,
         };
-        Ok(ConsensusRoom {
-            room: Arc::new(room),
+        Ok(ConsensusStartup {
+            context: Arc::new(context),
             store,
             machine,
             view,
         })
     }
 
-    /// Returns the handler for peer requests. It must be served, or [`ConsensusRoom::join_or_found`] cannot complete.
+    /// Returns the handler for peer requests. It must be served, or [`ConsensusStartup::join_or_bootstrap`] cannot complete.
     #[must_use]
     pub fn rpc(&self) -> RaftRpc {
-        RaftRpc::new(Arc::clone(&self.room))
+        RaftRpc::new(Arc::clone(&self.context))
     }
 
     /// Returns the reasons why this node does not belong to a cluster yet. The list is empty if it is not waiting.
     #[must_use]
     pub fn waiting_for(&self) -> watch::Receiver<Vec<String>> {
-        self.room.waiting_for.subscribe()
+        self.context.waiting_for.subscribe()
     }
 
-    /// Waits until no other agent can be using this node's identity. Call it while [`ConsensusRoom::rpc`] is served,
-    /// and before [`ConsensusRoom::join_or_found`].
+    /// Waits until no other agent can be using this node's identity. Call it while [`ConsensusStartup::rpc`] is served,
+    /// and before [`ConsensusStartup::join_or_bootstrap`].
     ///
     /// # Errors
     /// The state directory is a copy, or its location record cannot be read or written.
     pub async fn reject_if_clone(&self, incarnation: u64) -> Result<(), CloneError> {
-        let reporter = tokio::spawn(say_what_is_waited_for(self.room.waiting_for.subscribe()));
+        let reporter = tokio::spawn(log_wait_reasons(self.context.waiting_for.subscribe()));
         let _reporter = AbortOnDrop(reporter.abort_handle());
         let log = self.store.content();
         let state = raft_timing::stored_state(&self.view, &log).unwrap_or_default();
         let last_index = log.last().map_or(0, |id| id.index).max(self.view.applied_index());
-        clone_check::verify(&self.room, &state, last_index, incarnation).await
+        clone_check::verify(&self.context, &state, last_index, incarnation).await
     }
 
     /// Waits until this node belongs to a cluster, bootstrapping one if necessary, and starts Raft. The future may be
@@ -165,25 +165,25 @@ impl ConsensusRoom {
     ///
     /// # Errors
     /// Fails if the identity cannot be written or Raft does not start.
-    pub async fn join_or_found(self) -> Result<ConsensusHandle, StartError> {
-        let reporter = tokio::spawn(say_what_is_waited_for(self.room.waiting_for.subscribe()));
+    pub async fn join_or_bootstrap(self) -> Result<ConsensusHandle, StartError> {
+        let reporter = tokio::spawn(log_wait_reasons(self.context.waiting_for.subscribe()));
         let _reporter = AbortOnDrop(reporter.abort_handle());
 
-        let identity = join::obtain_identity(&self.room).await?;
+        let identity = join::obtain_identity(&self.context).await?;
         let stored = raft_timing::stored_state(&self.view, &self.store.content());
         let lease = stored.map(|state| state.settings.timing);
-        let implied = RaftTiming::for_lease(&lease.unwrap_or(self.room.config.settings.timing));
-        let timing = self.room.config.timing.unwrap_or(implied);
+        let implied = RaftTiming::for_lease(&lease.unwrap_or(self.context.config.settings.timing));
+        let timing = self.context.config.timing.unwrap_or(implied);
         // The initial membership is the very first write, so an empty log means that the bootstrap is unfinished.
-        let to_be_founded =
+        let must_bootstrap =
             identity.founder && self.store.content().is_fresh() && self.view.applied_index() == 0;
-        if to_be_founded {
-            bootstrap::adopt_others(&self.room, &identity).await;
+        if must_bootstrap {
+            bootstrap::adopt_others(&self.context, &identity).await;
         }
-        self.room.report(Vec::new());
+        self.context.set_wait_reasons(Vec::new());
 
         let (jobs, disk) = (self.store.jobs(), self.store.health());
-        let channels = self.room.channels.clone();
+        let channels = self.context.channels.clone();
         let network = Network::new(
             identity.cluster_id.clone(),
             identity.node_id.0,
@@ -192,19 +192,19 @@ impl ConsensusRoom {
         );
         let launcher = Launcher {
             id: identity.node_id,
-            cluster_name: self.room.config.cluster_name.clone(),
+            cluster_name: self.context.config.cluster_name.clone(),
             network,
             store: self.store,
-            is_fixed: self.room.config.timing.is_some(),
+            is_fixed: self.context.config.timing.is_some(),
         };
         let (instance, timing) = launcher.start(timing, self.machine).await?;
         let node = Arc::new(Node {
             identity: Arc::clone(&identity),
-            cluster_name: self.room.config.cluster_name.clone(),
-            settings: self.room.config.settings.clone(),
-            refuses_clients: self.room.config.refuses_clients,
-            awaits_data: self.room.config.awaits_data,
-            follows: self.room.config.follows.clone(),
+            cluster_name: self.context.config.cluster_name.clone(),
+            settings: self.context.config.settings.clone(),
+            refuses_clients: self.context.config.refuses_clients,
+            awaits_data: self.context.config.awaits_data,
+            follows: self.context.config.follows.clone(),
             instance: instance.into(),
             view: self.view,
             channels,
@@ -216,26 +216,26 @@ impl ConsensusRoom {
             last_append: watch::Sender::new(None),
             sightings: OnceLock::new(),
         });
-        let node = Arc::clone(self.room.node.get_or_init(|| node));
-        if to_be_founded {
+        let node = Arc::clone(self.context.node.get_or_init(|| node));
+        if must_bootstrap {
             initialize(&node, &identity).await?;
         }
         let (health, watch) = watch::channel(RaftHealth::Running);
-        tokio::spawn(membership::keep_in_step(Arc::clone(&node)));
-        let state_dir = self.room.config.state_dir.clone();
+        tokio::spawn(membership::reconcile_loop(Arc::clone(&node)));
+        let state_dir = self.context.config.state_dir.clone();
         tokio::spawn(removal::watch_own_membership(Arc::clone(&node), state_dir));
         tokio::spawn(supervisor::supervise(Arc::clone(&node), timing, health));
-        Ok(ConsensusHandle::new(self.room, node, jobs, watch))
+        Ok(ConsensusHandle::new(self.context, node, jobs, watch))
     }
 }
 
 async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> {
-    let founders: BTreeMap<u64, RaftNode> = identity
+    let initial_members: BTreeMap<u64, RaftNode> = identity
         .founding_members
         .iter()
-        .map(|(number, member)| {
+        .map(|(node_id, member)| {
             (
-                number.0,
+                node_id.0,
                 RaftNode {
                     name: member.name.clone(),
                     peer: member.peer.clone(),
@@ -254,33 +254,33 @@ async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> 
         return Ok(());
     }
     node.raft()
-        .initialize(founders)
+        .initialize(initial_members)
         .await
         .map_err(|error| failed(error.to_string()))
 }
 
-impl Room {
+impl RpcContext {
     /// Returns the Raft node, once it is running.
     pub fn node(&self) -> Option<Arc<Node>> {
         self.node.get().cloned()
     }
 
     /// Publishes the reasons why this node is waiting.
-    pub fn report(&self, waiting_for: Vec<String>) {
-        self.waiting_for.send_if_modified(|known| {
-            let changed = *known != waiting_for;
-            *known = waiting_for;
+    pub fn set_wait_reasons(&self, waiting_for: Vec<String>) {
+        self.waiting_for.send_if_modified(|current| {
+            let changed = *current != waiting_for;
+            *current = waiting_for;
             changed
         });
     }
 }
 
 /// Logs the reasons for waiting when they change, and periodically.
-async fn say_what_is_waited_for(mut waiting_for: watch::Receiver<Vec<String>>) {
+async fn log_wait_reasons(mut waiting_for: watch::Receiver<Vec<String>>) {
     let started = tokio::time::Instant::now();
     loop {
         // Log after either a change or the timeout.
-        if let Ok(Err(_)) = tokio::time::timeout(SAY_AGAIN, waiting_for.changed()).await {
+        if let Ok(Err(_)) = tokio::time::timeout(LOG_INTERVAL, waiting_for.changed()).await {
             return;
         }
         for reason in waiting_for.borrow_and_update().iter() {

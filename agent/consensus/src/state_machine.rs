@@ -4,7 +4,7 @@
 //! [`ClusterState::apply`] rejects an invalid command, which never stops a node.
 
 use super::store::DiskJobs;
-use super::types::{Answer, HouseTypes, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
+use super::types::{ApplyResult, PgctlRaftTypes, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
 use super::wire;
 use agent_core::cluster::ClusterState;
 use futures::{Stream, StreamExt};
@@ -23,20 +23,20 @@ pub struct StateMachine {
     published: watch::Sender<Arc<ClusterState>>,
     applied_index: Arc<AtomicU64>,
     /// Receives the state machine when Raft drops it.
-    heir: Option<oneshot::Sender<StateMachine>>,
+    return_to: Option<oneshot::Sender<StateMachine>>,
 }
 
 impl Drop for StateMachine {
     fn drop(&mut self) {
-        if let Some(heir) = self.heir.take() {
-            drop(heir.send(StateMachine {
+        if let Some(return_to) = self.return_to.take() {
+            drop(return_to.send(StateMachine {
                 state: Arc::clone(&self.state),
                 applied: self.applied,
                 membership: self.membership.clone(),
                 snapshots: self.snapshots.clone(),
                 published: self.published.clone(),
                 applied_index: Arc::clone(&self.applied_index),
-                heir: None,
+                return_to: None,
             }));
         }
     }
@@ -88,7 +88,7 @@ impl StateMachine {
     ) -> Result<(StateMachine, StateView), wire::WireError> {
         let (state, meta) = match &snapshot {
             Some(snapshot) => (
-                Arc::new(wire::state_in(&snapshot.snapshot)?),
+                Arc::new(wire::decode_state(&snapshot.snapshot)?),
                 snapshot.meta.clone(),
             ),
             None => (Arc::default(), SnapshotMeta::default()),
@@ -109,15 +109,15 @@ impl StateMachine {
             },
             published,
             applied_index,
-            heir: None,
+            return_to: None,
         };
         Ok((machine, view))
     }
 
     /// Returns a channel that yields this state machine once Raft has dropped it.
     pub(super) fn reclaim(&mut self) -> oneshot::Receiver<StateMachine> {
-        let (heir, machine) = oneshot::channel();
-        self.heir = Some(heir);
+        let (return_to, machine) = oneshot::channel();
+        self.return_to = Some(return_to);
         machine
     }
 
@@ -132,12 +132,12 @@ fn index(applied: Option<LogId>) -> u64 {
 }
 
 impl Snapshots {
-    async fn keep(&self, snapshot: Snapshot) -> io::Result<()> {
-        self.disk.keep_snapshot(snapshot.clone()).await?;
+    async fn store(&self, snapshot: Snapshot) -> io::Result<()> {
+        self.disk.store_snapshot(snapshot.clone()).await?;
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         if newest
             .as_ref()
-            .is_none_or(|known| known.meta.last_log_id <= snapshot.meta.last_log_id)
+            .is_none_or(|current| current.meta.last_log_id <= snapshot.meta.last_log_id)
         {
             *newest = Some(snapshot);
         }
@@ -145,7 +145,7 @@ impl Snapshots {
     }
 }
 
-impl<C: HouseTypes> RaftStateMachine<C> for StateMachine {
+impl<C: PgctlRaftTypes> RaftStateMachine<C> for StateMachine {
     type SnapshotData = Vec<u8>;
     type SnapshotBuilder = SnapshotBuilder;
 
@@ -163,17 +163,17 @@ impl<C: HouseTypes> RaftStateMachine<C> for StateMachine {
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             let answer = match entry.payload {
-                Payload::Blank => Answer(None),
-                Payload::Normal(proposal) => Answer(Some(Arc::make_mut(&mut self.state).apply(&proposal.0))),
+                Payload::Blank => ApplyResult(None),
+                Payload::Normal(proposal) => ApplyResult(Some(Arc::make_mut(&mut self.state).apply(&proposal.0))),
                 Payload::Membership(membership) => {
                     let sets: Vec<_> = membership
                         .get_joint_config()
                         .iter()
-                        .map(|set| set.iter().copied().map(super::types::core_id).collect())
+                        .map(|set| set.iter().copied().map(super::types::to_node_id).collect())
                         .collect();
                     Arc::make_mut(&mut self.state).apply_voters(entry.log_id.index, &sets);
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                    Answer(None)
+                    ApplyResult(None)
                 }
             };
             self.applied = Some(entry.log_id);
@@ -199,9 +199,9 @@ impl<C: HouseTypes> RaftStateMachine<C> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
         let state =
-            wire::state_in(&snapshot).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            wire::decode_state(&snapshot).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         self.snapshots
-            .keep(Snapshot {
+            .store(Snapshot {
                 meta: meta.clone(),
                 snapshot,
             })
@@ -230,7 +230,7 @@ pub struct SnapshotBuilder {
     snapshots: Snapshots,
 }
 
-impl<C: HouseTypes> RaftSnapshotBuilder<C> for SnapshotBuilder {
+impl<C: PgctlRaftTypes> RaftSnapshotBuilder<C> for SnapshotBuilder {
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
@@ -238,7 +238,7 @@ impl<C: HouseTypes> RaftSnapshotBuilder<C> for SnapshotBuilder {
             meta: self.meta.clone(),
             snapshot: wire::to_json(&*self.state),
         };
-        self.snapshots.keep(snapshot.clone()).await?;
+        self.snapshots.store(snapshot.clone()).await?;
         Ok(snapshot)
     }
 }

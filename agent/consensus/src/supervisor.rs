@@ -6,8 +6,8 @@
 
 use super::membership::best_successor;
 use super::node::Node;
-use super::raft_timing::TimingKeeper;
-use agent_core::units::Span;
+use super::raft_timing::TimingUpdater;
+use agent_core::units::HumanDuration;
 use futures::FutureExt;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -28,37 +28,37 @@ pub enum RaftHealth {
     Stopped { detail: String },
 }
 
-const ROUND: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A core that takes longer to respond is reported as silent.
-const SILENT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a restart with other timeouts may take.
-const RESTART: Duration = Duration::from_secs(10);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// A leader whose disk takes longer for one write transfers leadership.
-const SLOW_DISK: Duration = Duration::from_secs(1);
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(1);
 /// The minimum interval between leadership transfers caused by a slow disk.
-const BETWEEN_TRANSFERS: Duration = Duration::from_secs(5);
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 /// With a shorter promise, failover from a primary that is also the Raft leader would have to wait for the election.
-const ELECTION: Duration = Duration::from_millis(1_500);
+const ELECTION_TIME: Duration = Duration::from_millis(1_500);
 /// The minimum interval between moves off the primary. It is long because a node with a slow disk transfers leadership
 /// back.
-const BETWEEN_MOVES: Duration = Duration::from_secs(60);
+const MOVE_OFF_PRIMARY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until Raft has stopped, which is its last report.
-pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingKeeper, health: watch::Sender<RaftHealth>) {
+pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health: watch::Sender<RaftHealth>) {
     let mut offered: Option<Instant> = None;
     let mut answered = Instant::now();
-    let mut left_primary: Option<Instant> = None;
+    let mut moved_off_primary: Option<Instant> = None;
     loop {
-        tokio::time::sleep(ROUND).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         if let Some(detail) = node.stopped() {
-            stopped(&node, &health, detail);
+            report_stopped(&node, &health, detail);
             return;
         }
         if metrics_are_closed(&node) {
-            stopped(&node, &health, "the Raft task exited unexpectedly".to_owned());
+            report_stopped(&node, &health, "the Raft task exited unexpectedly".to_owned());
             return;
         }
-        match tokio::time::timeout(SILENT, node.raft().with_raft_state(|_| ())).await {
+        match tokio::time::timeout(PROBE_TIMEOUT, node.raft().with_raft_state(|_| ())).await {
             Ok(Ok(())) => {
                 answered = Instant::now();
                 if health.send_replace(RaftHealth::Running) != RaftHealth::Running {
@@ -66,7 +66,7 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingKeeper, health:
                 }
             }
             Ok(Err(fatal)) => {
-                stopped(
+                report_stopped(
                     &node,
                     &health,
                     node.stopped().unwrap_or_else(|| fatal.to_string()),
@@ -76,49 +76,49 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingKeeper, health:
             Err(_) => {
                 let since = answered.elapsed();
                 tracing::warn!(
-                    since = %Span(since), disk_busy_for = %Span(node.disk.pending()),
+                    since = %HumanDuration(since), disk_busy_for = %HumanDuration(node.disk.pending()),
                     "Raft is not responding"
                 );
                 health.send_replace(RaftHealth::Silent { since });
             }
         }
         let slow = node.disk.pending().max(node.disk.take_slowest());
-        let is_responsive = slow < SLOW_DISK && *health.borrow() == RaftHealth::Running;
+        let is_responsive = slow < SLOW_WRITE_THRESHOLD && *health.borrow() == RaftHealth::Running;
         if is_responsive && let Some(wanted) = timing.due(&node).await {
-            timing = match tokio::time::timeout(RESTART, timing.restart(&node, wanted)).await {
+            timing = match tokio::time::timeout(RESTART_TIMEOUT, timing.restart(&node, wanted)).await {
                 Ok(Ok(timing)) => timing,
-                Ok(Err(error)) => return stopped(&node, &health, error.to_string()),
+                Ok(Err(error)) => return report_stopped(&node, &health, error.to_string()),
                 Err(_) => {
-                    return stopped(
+                    return report_stopped(
                         &node,
                         &health,
-                        format!("Raft did not restart within {}", Span(RESTART)),
+                        format!("Raft did not restart within {}", HumanDuration(RESTART_TIMEOUT)),
                     );
                 }
             };
         }
-        let offered_lately = offered.is_some_and(|at| at.elapsed() < BETWEEN_TRANSFERS);
-        if slow > SLOW_DISK && !offered_lately && give_leadership_away(&node, slow).await {
+        let offered_lately = offered.is_some_and(|at| at.elapsed() < TRANSFER_INTERVAL);
+        if slow > SLOW_WRITE_THRESHOLD && !offered_lately && transfer_for_slow_disk(&node, slow).await {
             offered = Some(Instant::now());
-        } else if left_primary.is_none_or(|at| at.elapsed() > BETWEEN_MOVES) && leave_the_primary(&node).await
+        } else if moved_off_primary.is_none_or(|at| at.elapsed() > MOVE_OFF_PRIMARY_INTERVAL) && move_leadership_off_primary(&node).await
         {
-            left_primary = Some(Instant::now());
+            moved_off_primary = Some(Instant::now());
         }
     }
 }
 
 /// Transfers Raft leadership away from the primary, if the promise is shorter than an election. Returns whether a
 /// transfer was requested.
-async fn leave_the_primary(node: &Node) -> bool {
+async fn move_leadership_off_primary(node: &Node) -> bool {
     let (state, metrics) = (node.view.state(), node.metrics());
-    let is_settled = state.promotion.is_some() && state.switchover.is_none() && !state.sync_unsettled();
+    let is_settled = state.promotion.is_some() && state.switchover.is_none() && !state.has_multiple_sync_rules();
     let applies = metrics.state == ServerState::Leader
         && state.holder == Some(node.id())
-        && state.settings.timing.promise() < ELECTION;
+        && state.settings.timing.promise() < ELECTION_TIME;
     // In an idle cluster, a dead node has the whole log too.
     let is_alive = |to: &agent_core::ids::NodeId| {
         let answered = metrics.heartbeat.as_ref().and_then(|all| *all.get(&to.0)?);
-        answered.is_some_and(|at| openraft::Instant::elapsed(&*at) < ROUND)
+        answered.is_some_and(|at| openraft::Instant::elapsed(&*at) < CHECK_INTERVAL)
     };
     let Some(successor) =
         best_successor(&metrics, node.id()).filter(|to| applies && is_settled && is_alive(to))
@@ -126,7 +126,7 @@ async fn leave_the_primary(node: &Node) -> bool {
         return false;
     };
     tracing::info!(to = %successor, "transferring Raft leadership away from the primary");
-    tokio::time::timeout(SILENT, node.raft().trigger().transfer_leader(successor.0))
+    tokio::time::timeout(PROBE_TIMEOUT, node.raft().trigger().transfer_leader(successor.0))
         .await
         .is_ok()
 }
@@ -138,7 +138,7 @@ fn metrics_are_closed(node: &Node) -> bool {
     matches!(metrics.changed().now_or_never(), Some(Err(_)))
 }
 
-fn stopped(node: &Node, health: &watch::Sender<RaftHealth>, detail: String) {
+fn report_stopped(node: &Node, health: &watch::Sender<RaftHealth>, detail: String) {
     if !node.shutting_down.load(Ordering::SeqCst) {
         tracing::error!(detail, "Raft has stopped on this node; restart the agent");
     }
@@ -146,7 +146,7 @@ fn stopped(node: &Node, health: &watch::Sender<RaftHealth>, detail: String) {
 }
 
 /// Offers leadership to the best other voter. Returns `false` if this node is not the leader or has no successor.
-async fn give_leadership_away(node: &Node, slow: Duration) -> bool {
+async fn transfer_for_slow_disk(node: &Node, slow: Duration) -> bool {
     let metrics = node.metrics();
     if metrics.state != ServerState::Leader {
         return false;
@@ -154,10 +154,10 @@ async fn give_leadership_away(node: &Node, slow: Duration) -> bool {
     let Some(successor) = best_successor(&metrics, node.id()) else {
         return false;
     };
-    tracing::warn!(slow = %Span(slow), to = %successor, "transferring Raft leadership because the disk is slow");
+    tracing::warn!(slow = %HumanDuration(slow), to = %successor, "transferring Raft leadership because the disk is slow");
     // The core may be blocked on the same disk, and then cannot transfer leadership now.
     matches!(
-        tokio::time::timeout(SILENT, node.raft().trigger().transfer_leader(successor.0)).await,
+        tokio::time::timeout(PROBE_TIMEOUT, node.raft().trigger().transfer_leader(successor.0)).await,
         Ok(Ok(()))
     )
 }

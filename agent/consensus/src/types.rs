@@ -29,7 +29,7 @@ openraft::declare_raft_types!(
     /// The types with which the agent runs Raft.
     pub RaftTypes:
         D = Proposal,
-        R = Answer,
+        R = ApplyResult,
         NodeId = u64,
         Node = RaftNode,
         Term = u64,
@@ -44,10 +44,10 @@ pub type Raft = openraft::Raft<RaftTypes, super::StateMachine>;
 
 /// Any Raft type configuration that differs from [`RaftTypes`] at most in its runtime. The simulator has its own
 /// runtime.
-pub trait HouseTypes:
+pub trait PgctlRaftTypes:
     RaftTypeConfig<
         D = Proposal,
-        R = Answer,
+        R = ApplyResult,
         NodeId = u64,
         Node = RaftNode,
         Term = u64,
@@ -59,10 +59,10 @@ pub trait HouseTypes:
 {
 }
 
-impl<C> HouseTypes for C where
+impl<C> PgctlRaftTypes for C where
     C: RaftTypeConfig<
             D = Proposal,
-            R = Answer,
+            R = ApplyResult,
             NodeId = u64,
             Node = RaftNode,
             Term = u64,
@@ -94,7 +94,7 @@ impl fmt::Display for Proposal {
 /// The state machine's result for an entry. `None` for an entry without a command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Answer(pub Option<Result<Applied, Rejected>>);
+pub struct ApplyResult(pub Option<Result<Applied, Rejected>>);
 
 /// A node as the Raft membership lists it.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +105,6 @@ pub struct RaftNode {
 }
 
 /// Converts a Raft node ID into a `NodeId`.
-pub(super) fn core_id(raft: u64) -> NodeId {
+pub(super) fn to_node_id(raft: u64) -> NodeId {
     NodeId(raft)
 }

@@ -3,7 +3,7 @@
 //! Input is never trusted. A missing or invalid field yields a [`WireError`], never a panic or a default value that
 //! could be mistaken for a vote.
 
-use super::too_old::TooOld;
+use super::version_check::TooOld;
 use super::types::{
     Entry, LeaderId, LogId, Membership, Payload, Proposal, RaftNode, Snapshot, SnapshotMeta,
     StoredMembership, Vote,
@@ -41,7 +41,7 @@ pub(super) fn from_json<T: serde::de::DeserializeOwned>(
 }
 
 /// Decodes a command of the replicated state.
-pub(super) fn command_in(json: &[u8]) -> Result<Command, WireError> {
+pub(super) fn decode_command(json: &[u8]) -> Result<Command, WireError> {
     /// The only field that is read from an unknown command.
     #[derive(Deserialize)]
     struct Name {
@@ -64,7 +64,7 @@ pub(super) fn command_in(json: &[u8]) -> Result<Command, WireError> {
 }
 
 /// Decodes the replicated state of a snapshot.
-pub(super) fn state_in(json: &[u8]) -> Result<ClusterState, WireError> {
+pub(super) fn decode_state(json: &[u8]) -> Result<ClusterState, WireError> {
     #[derive(Deserialize)]
     struct Level {
         #[serde(default)]
@@ -88,7 +88,7 @@ pub(super) fn to_json<T: serde::Serialize>(value: &T) -> Vec<u8> {
     serde_json::to_vec(value).expect("plain data with string or integer keys can always be written as JSON")
 }
 
-pub(super) fn vote_out(vote: &Vote) -> peer::Vote {
+pub(super) fn encode_vote(vote: &Vote) -> peer::Vote {
     peer::Vote {
         term: vote.leader_id.term,
         node: vote.leader_id.node_id,
@@ -96,8 +96,8 @@ pub(super) fn vote_out(vote: &Vote) -> peer::Vote {
     }
 }
 
-pub(super) fn vote_in(vote: peer::Vote) -> Result<Vote, WireError> {
-    in_range(vote.term, "term")?;
+pub(super) fn decode_vote(vote: peer::Vote) -> Result<Vote, WireError> {
+    check_range(vote.term, "term")?;
     Ok(Vote {
         leader_id: LeaderId {
             term: vote.term,
@@ -107,7 +107,7 @@ pub(super) fn vote_in(vote: peer::Vote) -> Result<Vote, WireError> {
     })
 }
 
-pub(super) fn log_id_out(id: &LogId) -> peer::LogId {
+pub(super) fn encode_log_id(id: &LogId) -> peer::LogId {
     peer::LogId {
         term: id.leader_id.term,
         node: id.leader_id.node_id,
@@ -115,9 +115,9 @@ pub(super) fn log_id_out(id: &LogId) -> peer::LogId {
     }
 }
 
-pub(super) fn log_id_in(id: peer::LogId) -> Result<LogId, WireError> {
-    in_range(id.term, "term")?;
-    in_range(id.index, "index")?;
+pub(super) fn decode_log_id(id: peer::LogId) -> Result<LogId, WireError> {
+    check_range(id.term, "term")?;
+    check_range(id.index, "index")?;
     Ok(LogId {
         leader_id: LeaderId {
             term: id.term,
@@ -129,19 +129,19 @@ pub(super) fn log_id_in(id: peer::LogId) -> Result<LogId, WireError> {
 
 /// Terms and indexes count up from zero, so no cluster ever gets near this limit. Without it, a vote for the maximum
 /// term would be stored, and prevent all later elections.
-const COUNTED_AT_MOST: u64 = 1 << 56;
+const MAX_TERM_OR_INDEX: u64 = 1 << 56;
 
-fn in_range(number: u64, what: &'static str) -> Result<(), WireError> {
-    if number <= COUNTED_AT_MOST {
+fn check_range(number: u64, what: &'static str) -> Result<(), WireError> {
+    if number <= MAX_TERM_OR_INDEX {
         return Ok(());
     }
     Err(WireError::Unreadable {
         what,
-        why: format!("{number} exceeds the maximum of {COUNTED_AT_MOST}"),
+        why: format!("{number} exceeds the maximum of {MAX_TERM_OR_INDEX}"),
     })
 }
 
-pub(super) fn membership_out(membership: &Membership) -> peer::Membership {
+pub(super) fn encode_membership(membership: &Membership) -> peer::Membership {
     peer::Membership {
         voters: membership
             .get_joint_config()
@@ -161,7 +161,7 @@ pub(super) fn membership_out(membership: &Membership) -> peer::Membership {
     }
 }
 
-pub(super) fn membership_in(message: peer::Membership) -> Result<Membership, WireError> {
+pub(super) fn decode_membership(message: peer::Membership) -> Result<Membership, WireError> {
     let sets: Vec<BTreeSet<u64>> = message
         .voters
         .into_iter()
@@ -186,57 +186,57 @@ pub(super) fn membership_in(message: peer::Membership) -> Result<Membership, Wir
     })
 }
 
-pub(super) fn entry_out(entry: &Entry) -> peer::Entry {
+pub(super) fn encode_entry(entry: &Entry) -> peer::Entry {
     let payload = match &entry.payload {
         Payload::Blank => None,
         Payload::Normal(proposal) => Some(peer::entry::Payload::Command(to_json(&proposal.0))),
-        Payload::Membership(membership) => Some(peer::entry::Payload::Membership(membership_out(membership))),
+        Payload::Membership(membership) => Some(peer::entry::Payload::Membership(encode_membership(membership))),
     };
     peer::Entry {
-        id: Some(log_id_out(&entry.log_id)),
+        id: Some(encode_log_id(&entry.log_id)),
         payload,
     }
 }
 
-pub(super) fn entry_in(message: peer::Entry) -> Result<Entry, WireError> {
+pub(super) fn decode_entry(message: peer::Entry) -> Result<Entry, WireError> {
     let payload = match message.payload {
         None => Payload::Blank,
-        Some(peer::entry::Payload::Command(json)) => Payload::Normal(Proposal(command_in(&json)?)),
-        Some(peer::entry::Payload::Membership(membership)) => Payload::Membership(membership_in(membership)?),
+        Some(peer::entry::Payload::Command(json)) => Payload::Normal(Proposal(decode_command(&json)?)),
+        Some(peer::entry::Payload::Membership(membership)) => Payload::Membership(decode_membership(membership)?),
     };
     Ok(Entry {
-        log_id: log_id_in(required(message.id, "log entry ID")?)?,
+        log_id: decode_log_id(required(message.id, "log entry ID")?)?,
         payload,
     })
 }
 
-pub(super) fn stored_membership_out(stored: &StoredMembership) -> peer::StoredMembership {
+pub(super) fn encode_stored_membership(stored: &StoredMembership) -> peer::StoredMembership {
     peer::StoredMembership {
-        id: stored.log_id().as_ref().map(log_id_out),
-        membership: Some(membership_out(stored.membership())),
+        id: stored.log_id().as_ref().map(encode_log_id),
+        membership: Some(encode_membership(stored.membership())),
     }
 }
 
-pub(super) fn stored_membership_in(message: peer::StoredMembership) -> Result<StoredMembership, WireError> {
-    let membership = membership_in(required(message.membership, "membership")?)?;
+pub(super) fn decode_stored_membership(message: peer::StoredMembership) -> Result<StoredMembership, WireError> {
+    let membership = decode_membership(required(message.membership, "membership")?)?;
     Ok(StoredMembership::new(
-        message.id.map(log_id_in).transpose()?,
+        message.id.map(decode_log_id).transpose()?,
         membership,
     ))
 }
 
-pub(super) fn snapshot_out(snapshot: &Snapshot) -> peer::Snapshot {
+pub(super) fn encode_snapshot(snapshot: &Snapshot) -> peer::Snapshot {
     peer::Snapshot {
-        last_applied: snapshot.meta.last_log_id.as_ref().map(log_id_out),
-        membership: Some(stored_membership_out(&snapshot.meta.last_membership)),
+        last_applied: snapshot.meta.last_log_id.as_ref().map(encode_log_id),
+        membership: Some(encode_stored_membership(&snapshot.meta.last_membership)),
         state: snapshot.snapshot.clone(),
     }
 }
 
-pub(super) fn snapshot_in(message: peer::Snapshot) -> Result<Snapshot, WireError> {
+pub(super) fn decode_snapshot(message: peer::Snapshot) -> Result<Snapshot, WireError> {
     let meta = SnapshotMeta {
-        last_log_id: message.last_applied.map(log_id_in).transpose()?,
-        last_membership: stored_membership_in(required(message.membership, "membership")?)?,
+        last_log_id: message.last_applied.map(decode_log_id).transpose()?,
+        last_membership: decode_stored_membership(required(message.membership, "membership")?)?,
     };
     Ok(Snapshot {
         meta,
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_entry_comes_back_as_it_was_sent() {
+    fn every_entry_kind_round_trips() {
         let note = Command::Note {
             kind: "test".into(),
             text: "ä \0 ✓".into(),
@@ -287,24 +287,24 @@ mod tests {
                 log_id: id(3, 2, 17),
                 payload,
             };
-            assert_eq!(entry_in(entry_out(&entry)), Ok(entry));
+            assert_eq!(decode_entry(encode_entry(&entry)), Ok(entry));
         }
     }
 
     #[test]
-    fn a_message_without_a_needed_part_is_refused_and_never_defaulted() {
+    fn rejects_missing_or_invalid_fields() {
         let entry = peer::Entry {
             id: None,
             payload: None,
         };
-        assert_eq!(entry_in(entry), Err(WireError::Missing("log entry ID")));
+        assert_eq!(decode_entry(entry), Err(WireError::Missing("log entry ID")));
         for garbage in ["{\"do\":\"no", "{}", "7"] {
             let entry = peer::Entry {
-                id: Some(log_id_out(&id(1, 1, 1))),
+                id: Some(encode_log_id(&id(1, 1, 1))),
                 payload: Some(peer::entry::Payload::Command(garbage.into())),
             };
             assert!(matches!(
-                entry_in(entry),
+                decode_entry(entry),
                 Err(WireError::Unreadable { what: "command", .. })
             ));
         }
@@ -313,7 +313,7 @@ mod tests {
             nodes: Vec::new(),
         };
         assert!(matches!(
-            membership_in(voter_without_address),
+            decode_membership(voter_without_address),
             Err(WireError::Unreadable {
                 what: "membership",
                 ..
@@ -322,29 +322,29 @@ mod tests {
     }
 
     #[test]
-    fn what_only_newer_agents_write_is_told_from_damage() {
+    fn distinguishes_newer_format_from_damage() {
         let newer = FEATURE_LEVEL + 1;
         let raise = format!("{{\"do\":\"raise-level\",\"level\":{newer},\"at\":7,\"more\":true}}");
         let settings =
             "{\"do\":\"change-settings\",\"request\":\"r\",\"settings\":{\"unheard_of\":1},\"at\":7}";
         for command in [raise.as_str(), settings, "{\"do\":\"unheard-of\"}"] {
-            let read = command_in(command.as_bytes());
+            let read = decode_command(command.as_bytes());
             assert!(matches!(read, Err(WireError::TooOld(_))), "{command}: {read:?}");
         }
         let state = format!("{{\"level\":{newer},\"members\":\"in another form\"}}");
-        assert!(matches!(state_in(state.as_bytes()), Err(WireError::TooOld(_))));
+        assert!(matches!(decode_state(state.as_bytes()), Err(WireError::TooOld(_))));
         let mine = ClusterState {
             level: FEATURE_LEVEL,
             ..ClusterState::default()
         };
-        assert_eq!(state_in(&to_json(&mine)), Ok(mine));
+        assert_eq!(decode_state(&to_json(&mine)), Ok(mine));
     }
 
     #[test]
-    fn numbers_after_which_nothing_can_be_counted_are_refused() {
-        for (term, index) in [(u64::MAX, 1), (1, u64::MAX), (COUNTED_AT_MOST + 1, 1)] {
+    fn rejects_oversized_terms_and_indexes() {
+        for (term, index) in [(u64::MAX, 1), (1, u64::MAX), (MAX_TERM_OR_INDEX + 1, 1)] {
             let id = peer::LogId { term, node: 1, index };
-            assert!(matches!(log_id_in(id), Err(WireError::Unreadable { .. })));
+            assert!(matches!(decode_log_id(id), Err(WireError::Unreadable { .. })));
         }
         let vote = peer::Vote {
             term: u64::MAX,
@@ -352,13 +352,13 @@ mod tests {
             committed: true,
         };
         assert!(matches!(
-            vote_in(vote),
+            decode_vote(vote),
             Err(WireError::Unreadable { what: "term", .. })
         ));
     }
 
     #[test]
-    fn a_proposal_is_shown_without_what_it_holds() {
+    fn proposal_display_omits_content() {
         let proposal = Proposal(Command::Note {
             kind: "k".into(),
             text: "secret".into(),
@@ -383,7 +383,7 @@ mod tests {
                 Payload::Membership(Membership::new(vec![voters], nodes).expect("valid"))
             }),
         ];
-        let number = || 0..=COUNTED_AT_MOST;
+        let number = || 0..=MAX_TERM_OR_INDEX;
         (number(), any::<u64>(), number(), payload).prop_map(|(term, node, index, payload)| Entry {
             log_id: id(term, node, index),
             payload,
@@ -392,20 +392,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_entry_comes_back_and_a_mangled_one_is_refused_or_one_that_can_be_sent(
+        fn entries_round_trip_and_corruption_never_panics(
             (entry, found) in any_entry().prop_flat_map(|entry| {
-                let bytes = entry_out(&entry).encode_to_vec();
+                let bytes = encode_entry(&entry).encode_to_vec();
                 (Just(entry), mangled::bytes(&bytes))
             }),
         ) {
-            prop_assert_eq!(entry_in(entry_out(&entry)), Ok(entry));
-            if let Some(read) = peer::Entry::decode(found.as_slice()).ok().and_then(|read| entry_in(read).ok()) {
-                prop_assert_eq!(entry_in(entry_out(&read)), Ok(read));
+            prop_assert_eq!(decode_entry(encode_entry(&entry)), Ok(entry));
+            if let Some(read) = peer::Entry::decode(found.as_slice()).ok().and_then(|read| decode_entry(read).ok()) {
+                prop_assert_eq!(decode_entry(encode_entry(&read)), Ok(read));
             }
         }
 
         #[test]
-        fn a_mangled_snapshot_is_refused_or_one_that_can_be_sent(
+        fn corrupted_snapshot_is_rejected_or_round_trips(
             found in Just(()).prop_flat_map(|()| {
                 let voters: BTreeSet<u64> = [1, 2].into();
                 let nodes: BTreeMap<u64, RaftNode> = voters.iter().map(|id| (*id, RaftNode::default())).collect();
@@ -415,11 +415,11 @@ mod tests {
                     last_membership: StoredMembership::new(Some(id(1, 1, 3)), membership),
                 };
                 let snapshot = Snapshot { meta, snapshot: b"{}".to_vec() };
-                mangled::bytes(&snapshot_out(&snapshot).encode_to_vec())
+                mangled::bytes(&encode_snapshot(&snapshot).encode_to_vec())
             }),
         ) {
-            if let Some(read) = peer::Snapshot::decode(found.as_slice()).ok().and_then(|read| snapshot_in(read).ok()) {
-                let again = snapshot_in(snapshot_out(&read)).expect("it was read once");
+            if let Some(read) = peer::Snapshot::decode(found.as_slice()).ok().and_then(|read| decode_snapshot(read).ok()) {
+                let again = decode_snapshot(encode_snapshot(&read)).expect("it was read once");
                 prop_assert!((&again.meta, &again.snapshot) == (&read.meta, &read.snapshot));
             }
         }

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_number_is_read_back_as_a_key_within_a_tagged_enum() {
+    fn node_id_round_trips_as_key_in_tagged_enum() {
         let value = Tagged::Map {
             by_node: BTreeMap::from([(NodeId(1), NodeId(2)), (NodeId(u64::MAX), NodeId(0))]),
         };
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_is_no_node_number() {
+    fn rejects_non_numeric_node_id() {
         assert!(serde_json::from_str::<NodeId>("\"n1\"").is_err());
         assert!(serde_json::from_str::<NodeId>("-1").is_err());
     }

@@ -14,7 +14,7 @@
 //! * [`timing`]: lease timing profiles and the timing constraint
 //! * [`cluster`]: the replicated state, its commands and `apply`
 //! * [`lease`]: state machines of the lease holder and the voter
-//! * [`view`], [`vitals`], [`not_streaming`]: observations, a decision's only input besides the replicated state
+//! * [`view`], [`probe_results`], [`streaming_diagnosis`]: observations, a decision's only input besides the replicated state
 //! * [`decide`]: the next action for the cluster and for each node's server
 //! * [`rollout`]: the next step of a schema change
 //! * [`health`]: responses of the HTTP endpoints
@@ -24,11 +24,11 @@
 
 pub mod cluster;
 pub mod decide;
-pub mod handover;
+pub mod site_handover;
 pub mod health;
 pub mod ids;
 pub mod lease;
-pub mod not_streaming;
+pub mod streaming_diagnosis;
 pub mod pg;
 pub mod reason;
 pub mod redact;
@@ -40,5 +40,5 @@ pub mod time;
 pub mod timing;
 pub mod units;
 pub mod view;
-pub mod vitals;
+pub mod probe_results;
 pub mod watchdog;

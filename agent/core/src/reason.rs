@@ -18,23 +18,23 @@ pub struct Reason {
 impl Reason {
     /// Creates a check that passed.
     #[must_use]
-    pub fn open(id: &str, found: impl Into<String>) -> Reason {
+    pub fn passed(id: &str, detail: impl Into<String>) -> Reason {
         Reason {
             id: id.to_owned(),
             open: true,
-            found: found.into(),
+            found: detail.into(),
             next: String::new(),
         }
     }
 
     /// Creates a check that blocks the decision, with a hint on how to resolve it.
     #[must_use]
-    pub fn shut(id: &str, found: impl Into<String>, next: impl Into<String>) -> Reason {
+    pub fn blocked(id: &str, found: impl Into<String>, hint: impl Into<String>) -> Reason {
         Reason {
             id: id.to_owned(),
             open: false,
             found: found.into(),
-            next: next.into(),
+            next: hint.into(),
         }
     }
 }

@@ -13,7 +13,7 @@ pub const VARIABLE: &str = "SABOTAGE_PGCTL";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     /// A lease is measured from the time the renewal was sent, not from the arrival of the reply.
-    DeadlineFromTheSending,
+    DeadlineFromSendTime,
     /// A voter that has just started releases nothing until every promise it may have given has expired.
     Quarantine,
     /// A voter keeps its promise for the full duration. If disabled, for a quarter of it.
@@ -21,40 +21,40 @@ pub enum Rule {
     /// A promotion requires the pledged nodes to intersect every quorum that may have acknowledged a commit.
     AcknowledgedCommitsAreKept,
     /// A standby that has pledged receives nothing more from the old primary.
-    PledgedStandbyIsCutOff,
+    PledgedStandbyDisconnects,
     /// The agent kills the server when its lease expires.
     Fence,
     /// The guard kills the server when the agent cannot.
     Guard,
     /// Fencing kills every server process, not only the postmaster.
-    WholeTreeIsEnded,
+    KillAllProcesses,
 }
 
 impl Rule {
     /// Every rule that can be turned off.
     pub const ALL: [Rule; 8] = [
-        Rule::DeadlineFromTheSending,
+        Rule::DeadlineFromSendTime,
         Rule::Quarantine,
         Rule::Promise,
         Rule::AcknowledgedCommitsAreKept,
-        Rule::PledgedStandbyIsCutOff,
+        Rule::PledgedStandbyDisconnects,
         Rule::Fence,
         Rule::Guard,
-        Rule::WholeTreeIsEnded,
+        Rule::KillAllProcesses,
     ];
 
     /// Returns the rule's name in [`VARIABLE`].
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Rule::DeadlineFromTheSending => "deadline-from-the-sending",
+            Rule::DeadlineFromSendTime => "deadline-from-the-sending",
             Rule::Quarantine => "quarantine",
             Rule::Promise => "promise",
             Rule::AcknowledgedCommitsAreKept => "acknowledged-commits-are-kept",
-            Rule::PledgedStandbyIsCutOff => "pledged-standby-is-cut-off",
+            Rule::PledgedStandbyDisconnects => "pledged-standby-is-cut-off",
             Rule::Fence => "fence",
             Rule::Guard => "guard",
-            Rule::WholeTreeIsEnded => "whole-tree-is-ended",
+            Rule::KillAllProcesses => "whole-tree-is-ended",
         }
     }
 

@@ -89,7 +89,7 @@ impl Schedule {
         };
         let schedule = match words.as_slice() {
             [] => return Ok(None),
-            ["every", length] => Schedule::Every(length_ms(length)?),
+            ["every", length] => Schedule::Every(interval_ms(length)?),
             [minute, hour, day, month, weekday] => Schedule::Cron(Cron {
                 minutes: field("the minute", minute, 0, 59, "0 to 59")?,
                 hours: field("the hour", hour, 0, 23, "0 to 23")?,
@@ -273,11 +273,11 @@ impl Cron {
         let [month, day_of_month, weekday] =
             [date.month(), date.day(), date.weekday().to_sunday_zero_offset()]
                 .map(|number| u64::from(number.unsigned_abs()));
-        let (of_month, of_week) = (has(self.days, day_of_month), has(self.weekdays, weekday));
+        let (month_day_matches, weekday_matches) = (has(self.days, day_of_month), has(self.weekdays, weekday));
         let fits = if self.either_day {
-            of_month || of_week
+            month_day_matches || weekday_matches
         } else {
-            of_month && of_week
+            month_day_matches && weekday_matches
         };
         fits && has(self.months, month)
     }
@@ -324,33 +324,33 @@ fn first_reached(zone: &TimeZone, local: u64) -> Option<u64> {
 fn normalize_interval(text: &str) -> Result<String, ScheduleError> {
     // A valid stored form is kept, because changing the text restarts the schedule.
     let mut stored = text.to_ascii_lowercase();
-    if length_ms(&stored).is_err() {
+    if interval_ms(&stored).is_err() {
         let invalid = || ScheduleError::Length(text.to_owned());
         stored = match Unit::Minutes.parse_with_unit(text).map_err(|_| invalid())? {
             minutes if minutes.is_multiple_of(1_440) => format!("{}d", minutes / 1_440),
             minutes if minutes.is_multiple_of(60) => format!("{}h", minutes / 60),
             minutes => format!("{minutes}m"),
         };
-        length_ms(&stored).map_err(|_| invalid())?;
+        interval_ms(&stored).map_err(|_| invalid())?;
     }
     Ok(format!("every {stored}"))
 }
 
 /// Reads the stored form of an interval exactly as released agents do.
-fn length_ms(text: &str) -> Result<u64, ScheduleError> {
-    let wrong = || ScheduleError::Length(text.to_owned());
+fn interval_ms(text: &str) -> Result<u64, ScheduleError> {
+    let invalid_value = || ScheduleError::Length(text.to_owned());
     let unit = match text.bytes().last() {
         Some(b'm') => MINUTE_MS,
         Some(b'h') => 60 * MINUTE_MS,
         Some(b'd') => DAY_MS,
-        _ => return Err(wrong()),
+        _ => return Err(invalid_value()),
     };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| wrong())?;
-    let length = number.checked_mul(unit).ok_or_else(wrong)?;
+    let number: u64 = text[..text.len() - 1].parse().map_err(|_| invalid_value())?;
+    let length = number.checked_mul(unit).ok_or_else(invalid_value)?;
     if (MINUTE_MS..=366 * DAY_MS).contains(&length) {
         Ok(length)
     } else {
-        Err(wrong())
+        Err(invalid_value())
     }
 }
 
@@ -362,7 +362,7 @@ fn field(
     high: u64,
     range: &'static str,
 ) -> Result<u64, ScheduleError> {
-    let wrong = || ScheduleError::Field {
+    let invalid_value = || ScheduleError::Field {
         field: name,
         text: text.to_owned(),
         range,
@@ -370,22 +370,22 @@ fn field(
     let mut bits = 0;
     for part in text.split(',') {
         let (span, step) = match part.split_once('/') {
-            Some((span, step)) => (span, step.parse::<u64>().map_err(|_| wrong())?),
+            Some((span, step)) => (span, step.parse::<u64>().map_err(|_| invalid_value())?),
             None => (part, 1),
         };
         let (first, last) = match span.split_once('-') {
             _ if span == "*" => (low, high),
             Some((first, last)) => (
-                first.parse().map_err(|_| wrong())?,
-                last.parse().map_err(|_| wrong())?,
+                first.parse().map_err(|_| invalid_value())?,
+                last.parse().map_err(|_| invalid_value())?,
             ),
             None => {
-                let only: u64 = span.parse().map_err(|_| wrong())?;
+                let only: u64 = span.parse().map_err(|_| invalid_value())?;
                 (only, if part.contains('/') { high } else { only })
             }
         };
         if step == 0 || first < low || last > high || first > last {
-            return Err(wrong());
+            return Err(invalid_value());
         }
         let mut value = first;
         while value <= last {

@@ -22,7 +22,7 @@ pub struct Timing {
 /// keepalive thread.
 pub const WATCHDOG_LATENESS_MS: u64 = 100;
 /// The shortest usable keepalive window (`P`). With a shorter one, a single late reply would reset the machine.
-const WATCHDOG_PATIENCE_MS: u64 = 200;
+const MIN_KEEPALIVE_WINDOW_MS: u64 = 200;
 
 /// A named set of timing parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -144,9 +144,9 @@ impl Timing {
         };
         let needed = longest_lease.saturating_add(fence * 1_000);
         let safe = shortest_promise >= needed;
-        let lively = r * 4 <= lease;
+        let allows_retries = r * 4 <= lease;
         let positive = r > 0 && lease > 0 && fence > 0 && promise > 0 && rho < million;
-        let shown = |us: u128| format!("{}.{:03} ms", us / 1_000, us % 1_000);
+        let format_us = |us: u128| format!("{}.{:03} ms", us / 1_000, us % 1_000);
         vec![
             TimingCheck {
                 rule: "all durations must be positive, and the clock error below 100%".to_owned(),
@@ -161,10 +161,10 @@ impl Timing {
                 arithmetic: format!(
                     "voters wait at least {} before a failover; the lease ({}) and fencing ({}) take at \
                      most {}",
-                    shown(shortest_promise),
-                    shown(longest_lease.min(u128::from(u64::MAX))),
-                    shown(fence * 1_000),
-                    shown(needed.min(u128::from(u64::MAX)))
+                    format_us(shortest_promise),
+                    format_us(longest_lease.min(u128::from(u64::MAX))),
+                    format_us(fence * 1_000),
+                    format_us(needed.min(u128::from(u64::MAX)))
                 ),
                 holds: safe,
             },
@@ -174,7 +174,7 @@ impl Timing {
                     "the lease is renewed every {r} ms; a lease of {lease} ms allows at most {} ms",
                     lease / 4
                 ),
-                holds: lively,
+                holds: allows_retries,
             },
         ]
     }
@@ -186,59 +186,59 @@ impl Timing {
     /// `P` is the largest value that satisfies `L_w / (1 + rho) >= (P + W) / (1 - rho) + eps`, so the machine resets
     /// before a majority of the voters can release the epoch.
     #[must_use]
-    pub fn watchdog_patience(&self, timeout_s: u64) -> Option<Duration> {
+    pub fn watchdog_keepalive_window(&self, timeout_s: u64) -> Option<Duration> {
         let checks = self.watchdog_check(timeout_s);
-        let room = self
-            .watchdog_room_ms()
+        let budget = self
+            .watchdog_budget_ms()
             .checked_sub(timeout_s.checked_mul(1_000)?)?;
         checks
             .iter()
             .all(|check| check.holds)
-            .then(|| Duration::from_millis(room))
+            .then(|| Duration::from_millis(budget))
     }
 
     /// Returns the largest permitted `P + W`, in milliseconds of the holder's clock.
-    fn watchdog_room_ms(&self) -> u64 {
+    fn watchdog_budget_ms(&self) -> u64 {
         let million = 1_000_000_u128;
         let rho = u128::from(self.clock_error_ppm).min(million);
         let shortest_promise = u128::from(self.promise_ms) * million / (million + rho);
-        let room =
+        let budget =
             shortest_promise.saturating_sub(u128::from(WATCHDOG_LATENESS_MS)) * (million - rho) / million;
-        u64::try_from(room).unwrap_or(u64::MAX)
+        u64::try_from(budget).unwrap_or(u64::MAX)
     }
 
     /// Evaluates the constraints for a watchdog with a timeout of `timeout_s` seconds.
     #[must_use]
     pub fn watchdog_check(&self, timeout_s: u64) -> Vec<TimingCheck> {
         let timeout = timeout_s.saturating_mul(1_000);
-        let room = self.watchdog_room_ms();
-        let patience = room.checked_sub(timeout);
-        let shown = patience.map_or_else(|| "no time".to_owned(), |patience| format!("{patience} ms"));
+        let budget = self.watchdog_budget_ms();
+        let window = budget.checked_sub(timeout);
+        let window_text = window.map_or_else(|| "no time".to_owned(), |window| format!("{window} ms"));
         vec![
             TimingCheck {
                 rule: "the watchdog must reset the machine before a failover can start".to_owned(),
                 arithmetic: format!(
-                    "a promise of {} ms allows {room} ms until the reset, after {} ppm of clock error \
+                    "a promise of {} ms allows {budget} ms until the reset, after {} ppm of clock error \
                      and a margin of {WATCHDOG_LATENESS_MS} ms; a watchdog timeout of {timeout} ms \
-                     leaves {shown} for keepalives (required: {WATCHDOG_PATIENCE_MS} ms)",
+                     leaves {window_text} for keepalives (required: {MIN_KEEPALIVE_WINDOW_MS} ms)",
                     self.promise_ms, self.clock_error_ppm
                 ),
-                holds: patience.is_some_and(|patience| patience >= WATCHDOG_PATIENCE_MS),
+                holds: window.is_some_and(|window| window >= MIN_KEEPALIVE_WINDOW_MS),
             },
             TimingCheck {
                 rule: "the watchdog must not reset the machine while the lease is valid".to_owned(),
                 arithmetic: format!(
-                    "the reset occurs after {room} ms; the lease lasts {} ms",
+                    "the reset occurs after {budget} ms; the lease lasts {} ms",
                     self.lease_ms
                 ),
-                holds: room >= self.lease_ms,
+                holds: budget >= self.lease_ms,
             },
         ]
     }
 
     /// Returns whether every constraint of [`Timing::check`] is met.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         self.check().iter().all(|check| check.holds)
     }
 }
@@ -254,10 +254,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_profile_meets_the_inequality() {
+    fn every_profile_meets_the_constraints() {
         for profile in TimingProfile::ALL {
             assert!(
-                profile.timing().is_sound(),
+                profile.timing().is_valid(),
                 "{}: {:?}",
                 profile.name(),
                 profile.timing().check()
@@ -266,78 +266,78 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_as_long_as_the_lease_is_refused() {
+    fn rejects_promise_as_short_as_the_lease() {
         let timing = Timing {
             promise_ms: 2_000,
             ..Timing::default()
         };
-        assert!(!timing.is_sound());
+        assert!(!timing.is_valid());
     }
 
     #[test]
-    fn one_millisecond_below_the_bound_is_refused_and_the_bound_itself_is_not() {
+    fn promise_bound_is_exact() {
         let timing = Timing {
             clock_error_ppm: 0,
             promise_ms: 2_250,
             ..Timing::default()
         };
-        assert!(timing.is_sound());
+        assert!(timing.is_valid());
         assert!(
             !Timing {
                 promise_ms: 2_249,
                 ..timing
             }
-            .is_sound()
+            .is_valid()
         );
     }
 
     #[test]
-    fn too_few_tries_within_a_lease_are_refused() {
+    fn rejects_too_few_renewals_per_lease() {
         assert!(
             !Timing {
                 renew_ms: 501,
                 ..Timing::default()
             }
-            .is_sound()
+            .is_valid()
         );
     }
 
     #[test]
-    fn a_watchdog_of_a_second_fits_the_default_terms_and_not_those_of_one_rack() {
-        let patience = |profile: TimingProfile, timeout_s| profile.timing().watchdog_patience(timeout_s);
+    fn watchdog_timeout_must_fit_the_profile() {
+        let window = |profile: TimingProfile, timeout_s| profile.timing().watchdog_keepalive_window(timeout_s);
         assert_eq!(
-            patience(TimingProfile::Default, 1),
+            window(TimingProfile::Default, 1),
             Some(Duration::from_millis(1_194))
         );
-        assert_eq!(patience(TimingProfile::Default, 2), None, "195 ms are too few");
-        assert_eq!(patience(TimingProfile::LanFast, 1), None);
-        assert_eq!(patience(TimingProfile::Wan, 8), Some(Duration::from_millis(882)));
-        assert_eq!(patience(TimingProfile::Wan, 9), None);
-        assert_eq!(patience(TimingProfile::Wan, u64::MAX), None);
+        assert_eq!(window(TimingProfile::Default, 2), None, "195 ms are too few");
+        assert_eq!(window(TimingProfile::LanFast, 1), None);
+        assert_eq!(window(TimingProfile::Wan, 8), Some(Duration::from_millis(882)));
+        assert_eq!(window(TimingProfile::Wan, 9), None);
+        assert_eq!(window(TimingProfile::Wan, u64::MAX), None);
     }
 
     #[test]
-    fn the_patience_is_the_longest_that_keeps_the_inequality() {
+    fn keepalive_window_is_the_longest_safe_one() {
         for rho in [0, 1_000, 50_000] {
             let timing = Timing {
                 clock_error_ppm: rho,
                 promise_ms: 30_000,
                 ..Timing::default()
             };
-            let patience = timing.watchdog_patience(1).expect("the watchdog fits").as_millis();
+            let window = timing.watchdog_keepalive_window(1).expect("the watchdog fits").as_millis();
             // Compare (P + W) / (1 - rho) + eps with L_w / (1 + rho), both multiplied by (1 - rho)(1 + rho) and 10^12.
             let (million, rho) = (1_000_000, u128::from(rho));
-            let latest = |patience: u128| {
-                (patience + 1_000) * (million + rho) * million + 100 * (million - rho) * (million + rho)
+            let latest = |window: u128| {
+                (window + 1_000) * (million + rho) * million + 100 * (million - rho) * (million + rho)
             };
             let free = 30_000 * (million - rho) * million;
-            assert!(latest(patience) <= free, "{timing:?}");
-            assert!(latest(patience + 3) > free, "{timing:?}");
+            assert!(latest(window) <= free, "{timing:?}");
+            assert!(latest(window + 3) > free, "{timing:?}");
         }
     }
 
     #[test]
-    fn absurd_terms_are_refused_without_a_panic() {
+    fn rejects_extreme_values_without_panic() {
         for timing in [
             Timing {
                 renew_ms: 0,
@@ -358,7 +358,7 @@ mod tests {
                 ..Timing::default()
             },
         ] {
-            assert!(!timing.is_sound(), "{timing:?}");
+            assert!(!timing.is_valid(), "{timing:?}");
         }
     }
 }

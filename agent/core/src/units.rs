@@ -28,9 +28,9 @@ impl fmt::Display for Size {
 
 /// A duration, displayed in the unit that fits and rounded down: `35 ms`, `2.1 s`, `7 min`, `3 h`, `12 d`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Span(pub Duration);
+pub struct HumanDuration(pub Duration);
 
-impl fmt::Display for Span {
+impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = self.0.as_millis();
         f.pad(&match ms {
@@ -109,12 +109,12 @@ impl Unit {
             _ => text,
         };
         let count = match (decimal(text), self) {
-            (Some(bare), _) => self.whole(bare, 1),
-            (None, Unit::Milliseconds) => self.whole(milliseconds(text)?, 1),
-            (None, Unit::Seconds) => self.whole(milliseconds(text)?, 1_000),
-            (None, Unit::Minutes) => self.whole(milliseconds(text)?, 60_000),
-            (None, Unit::Bytes) => self.whole(bytes(text)?, 1),
-            (None, Unit::Megabytes | Unit::MegabytesPerSecond) => self.whole(bytes(text)?, 1 << 20),
+            (Some(bare), _) => self.exact_count(bare, 1),
+            (None, Unit::Milliseconds) => self.exact_count(milliseconds(text)?, 1),
+            (None, Unit::Seconds) => self.exact_count(milliseconds(text)?, 1_000),
+            (None, Unit::Minutes) => self.exact_count(milliseconds(text)?, 60_000),
+            (None, Unit::Bytes) => self.exact_count(bytes(text)?, 1),
+            (None, Unit::Megabytes | Unit::MegabytesPerSecond) => self.exact_count(bytes(text)?, 1 << 20),
         }?;
         u64::try_from(count).map_err(|_| ValueError::TooLarge)
     }
@@ -131,7 +131,7 @@ impl Unit {
         }
     }
 
-    fn whole(self, amount: Fixed, per_unit: u128) -> Result<u128, ValueError> {
+    fn exact_count(self, amount: Fixed, per_unit: u128) -> Result<u128, ValueError> {
         let unit = per_unit * ONE;
         amount
             .is_multiple_of(unit)
@@ -150,15 +150,15 @@ fn unsigned(text: &str) -> &str {
 }
 
 fn decimal(text: &str) -> Option<Fixed> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let digits = whole
+    let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let digits = integer
         .bytes()
         .chain(fraction.bytes())
         .all(|byte| byte.is_ascii_digit());
-    if !digits || fraction.len() > 9 || (whole.is_empty() && fraction.is_empty()) {
+    if !digits || fraction.len() > 9 || (integer.is_empty() && fraction.is_empty()) {
         return None;
     }
-    format!("{whole}{fraction:0<9}").parse().ok()
+    format!("{integer}{fraction:0<9}").parse().ok()
 }
 
 /// Splits `1.5 h 10 min` into the first number, its unit, and the remaining text.
@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(Size(1_023).to_string(), "1023 B");
         assert_eq!(Size(1_536).to_string(), "1.5 kB");
         assert_eq!(Size(u64::MAX).to_string(), "16383.9 PB");
-        assert_eq!(Span(Duration::from_millis(2_150)).to_string(), "2.1 s");
+        assert_eq!(HumanDuration(Duration::from_millis(2_150)).to_string(), "2.1 s");
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! Observations of servers and agents. These and the replicated state are the only inputs of a decision.
 
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::not_streaming::NotStreaming;
+use crate::streaming_diagnosis::StreamingDiagnosis;
 use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};
 use crate::shared::Shared;
 use crate::time::MonoTime;
-use crate::vitals::Vitals;
+use crate::probe_results::ProbeResults;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub struct PgObservation {
     pub without_effect: Vec<String>,
     /// The results of the server and disk health probes.
     #[serde(default)]
-    pub vitals: Vitals,
+    pub vitals: ProbeResults,
     /// The data directory's ID; `None` if there is no data directory, or the ID cannot be read or written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<DataId>,
@@ -51,7 +51,7 @@ pub struct PgObservation {
     pub overridden_settings: Vec<String>,
     /// The diagnosis of a standby that has an upstream but is not streaming or is stalled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub not_streaming: Option<NotStreaming>,
+    pub not_streaming: Option<StreamingDiagnosis>,
     /// Logical slots of the primary that would be lost if this standby were promoted.
     #[serde(default, skip_serializing_if = "MissingSlots::is_default")]
     pub missing_slots: MissingSlots,
@@ -212,7 +212,7 @@ pub struct NodeReport {
     pub preparation: Option<Preparation>,
     /// The restart request for which the server was restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restarted: Option<Restarted>,
+    pub restarted: Option<RestartReport>,
     /// The checks behind this node's current decision.
     pub explain: Vec<crate::reason::Reason>,
     pub agent_version: String,
@@ -273,7 +273,7 @@ impl Progress {
 
 /// The outcome of a server restart that an operator requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restarted {
+pub struct RestartReport {
     pub order: crate::ids::RequestId,
     /// Set if the server did not start with the new settings: names them and the reason. The server runs with its
     /// previous settings.

@@ -2,7 +2,7 @@
 //!
 //! An expired watchdog resets the machine, which stops any server that could still write. Keepalives are sent only
 //! while the latest renewal that a majority acknowledged is recent, so the watchdog expires before that majority can
-//! release the epoch ([`Timing::watchdog_patience`](crate::timing::Timing::watchdog_patience)). The device is disarmed
+//! release the epoch ([`Timing::watchdog_keepalive_window`](crate::timing::Timing::watchdog_patience)). The device is disarmed
 //! only once the server has stopped, or if the timing parameters no longer accommodate it.
 
 use crate::ids::Epoch;
@@ -11,27 +11,27 @@ use std::time::Duration;
 
 /// The lease state from which the watchdog's next action is derived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sight {
+pub struct LeaseObservation {
     pub now: ClockReading,
     /// The epoch of the lease, and the clock reading taken before sending the latest renewal that a majority
     /// acknowledged.
     pub renewed: Option<(Epoch, ClockReading)>,
     /// The latest epoch whose server is known to have stopped.
-    pub ended: Epoch,
+    pub fenced: Epoch,
     /// How long after a renewal keepalives may be sent (`P`); `None` if the timing parameters cannot accommodate a
     /// watchdog.
-    pub patience: Option<Duration>,
+    pub keepalive_window: Option<Duration>,
 }
 
 /// The next operation on the watchdog device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
-    Rest,
+pub enum WatchdogAction {
+    Idle,
     /// Open the device. From then on, the machine is reset unless keepalives arrive.
     Arm(Epoch),
-    Pet(Epoch),
+    Keepalive(Epoch),
     /// Close the device with the magic character, so that it does not reset the machine.
-    Close,
+    Disarm,
 }
 
 /// Returns the next operation. `armed` is the epoch for which the device was armed or last sent a keepalive.
@@ -39,18 +39,18 @@ pub enum Order {
 /// An armed device is also disarmed if the timing parameters no longer accommodate it: a settings change must not reset
 /// the machine, and the watchdog could not guarantee a timely reset anyway.
 #[must_use]
-pub fn decide(armed: Option<Epoch>, sight: &Sight) -> Order {
-    let fresh = sight
+pub fn decide(armed: Option<Epoch>, lease: &LeaseObservation) -> WatchdogAction {
+    let fresh = lease
         .renewed
-        .filter(|(epoch, _)| *epoch > sight.ended)
-        .zip(sight.patience)
-        .filter(|((_, sent), patience)| !sight.now.any_reached(sent.plus(*patience)))
+        .filter(|(epoch, _)| *epoch > lease.fenced)
+        .zip(lease.keepalive_window)
+        .filter(|((_, sent), keepalive_window)| !lease.now.any_reached(sent.plus(*keepalive_window)))
         .map(|((epoch, _), _)| epoch);
     match (armed, fresh) {
-        (None, Some(epoch)) => Order::Arm(epoch),
-        (Some(_), Some(epoch)) => Order::Pet(epoch),
-        (Some(armed), None) if armed <= sight.ended || sight.patience.is_none() => Order::Close,
-        (Some(_) | None, None) => Order::Rest,
+        (None, Some(epoch)) => WatchdogAction::Arm(epoch),
+        (Some(_), Some(epoch)) => WatchdogAction::Keepalive(epoch),
+        (Some(armed), None) if armed <= lease.fenced || lease.keepalive_window.is_none() => WatchdogAction::Disarm,
+        (Some(_) | None, None) => WatchdogAction::Idle,
     }
 }
 
@@ -66,43 +66,43 @@ mod tests {
     }
 
     /// The state at 1,000 ms, with a renewal of epoch 5 sent at 900 ms and a keepalive window of 500 ms.
-    fn sight() -> Sight {
-        Sight {
+    fn observation() -> LeaseObservation {
+        LeaseObservation {
             now: at(1_000),
             renewed: Some((Epoch(5), at(900))),
-            ended: Epoch(4),
-            patience: Some(Duration::from_millis(500)),
+            fenced: Epoch(4),
+            keepalive_window: Some(Duration::from_millis(500)),
         }
     }
 
     #[test]
-    fn it_is_armed_with_the_first_confirmed_renewal_and_not_before() {
-        assert_eq!(decide(None, &sight()), Order::Arm(Epoch(5)));
-        let unconfirmed = Sight {
+    fn arms_at_first_confirmed_renewal() {
+        assert_eq!(decide(None, &observation()), WatchdogAction::Arm(Epoch(5)));
+        let unconfirmed = LeaseObservation {
             renewed: None,
-            ..sight()
+            ..observation()
         };
-        assert_eq!(decide(None, &unconfirmed), Order::Rest);
+        assert_eq!(decide(None, &unconfirmed), WatchdogAction::Idle);
     }
 
     #[test]
-    fn it_is_petted_while_the_renewal_is_fresh_and_not_a_moment_longer() {
+    fn sends_keepalives_only_within_the_window() {
         let armed = Some(Epoch(5));
-        assert_eq!(decide(armed, &sight()), Order::Pet(Epoch(5)));
-        let last = Sight {
+        assert_eq!(decide(armed, &observation()), WatchdogAction::Keepalive(Epoch(5)));
+        let last = LeaseObservation {
             now: at(1_399),
-            ..sight()
+            ..observation()
         };
-        assert_eq!(decide(armed, &last), Order::Pet(Epoch(5)));
-        let late = Sight {
+        assert_eq!(decide(armed, &last), WatchdogAction::Keepalive(Epoch(5)));
+        let late = LeaseObservation {
             now: at(1_400),
-            ..sight()
+            ..observation()
         };
-        assert_eq!(decide(armed, &late), Order::Rest, "no keepalive, but still armed");
+        assert_eq!(decide(armed, &late), WatchdogAction::Idle, "no keepalive, but still armed");
     }
 
     #[test]
-    fn the_clock_that_runs_ahead_counts() {
+    fn window_ends_when_either_clock_expires() {
         for now in [
             ClockReading {
                 boot_ns: 1_400_000_000,
@@ -113,50 +113,50 @@ mod tests {
                 ..at(1_000)
             },
         ] {
-            let suspended = Sight { now, ..sight() };
-            assert_eq!(decide(Some(Epoch(5)), &suspended), Order::Rest);
+            let suspended = LeaseObservation { now, ..observation() };
+            assert_eq!(decide(Some(Epoch(5)), &suspended), WatchdogAction::Idle);
         }
     }
 
     #[test]
-    fn it_is_closed_only_when_the_server_has_ended() {
-        let over = Sight {
+    fn disarms_only_after_server_has_stopped() {
+        let over = LeaseObservation {
             renewed: None,
-            ..sight()
+            ..observation()
         };
         assert_eq!(
             decide(Some(Epoch(5)), &over),
-            Order::Rest,
+            WatchdogAction::Idle,
             "the lease has ended, but the server may still be running"
         );
-        let receipt = Sight {
-            ended: Epoch(5),
-            ..sight()
+        let receipt = LeaseObservation {
+            fenced: Epoch(5),
+            ..observation()
         };
-        assert_eq!(decide(Some(Epoch(5)), &receipt), Order::Close);
+        assert_eq!(decide(Some(Epoch(5)), &receipt), WatchdogAction::Disarm);
         assert_eq!(
             decide(None, &receipt),
-            Order::Rest,
+            WatchdogAction::Idle,
             "an epoch that has ended arms nothing"
         );
     }
 
     #[test]
-    fn an_epoch_that_goes_on_into_the_next_keeps_it_armed() {
-        let next = Sight {
+    fn stays_armed_across_consecutive_epochs() {
+        let next = LeaseObservation {
             renewed: Some((Epoch(6), at(900))),
-            ..sight()
+            ..observation()
         };
-        assert_eq!(decide(Some(Epoch(5)), &next), Order::Pet(Epoch(6)));
+        assert_eq!(decide(Some(Epoch(5)), &next), WatchdogAction::Keepalive(Epoch(6)));
     }
 
     #[test]
-    fn terms_that_leave_no_room_end_its_use() {
-        let no_room = Sight {
-            patience: None,
-            ..sight()
+    fn disarms_if_timing_leaves_no_window() {
+        let no_window = LeaseObservation {
+            keepalive_window: None,
+            ..observation()
         };
-        assert_eq!(decide(None, &no_room), Order::Rest);
-        assert_eq!(decide(Some(Epoch(5)), &no_room), Order::Close);
+        assert_eq!(decide(None, &no_window), WatchdogAction::Idle);
+        assert_eq!(decide(Some(Epoch(5)), &no_window), WatchdogAction::Disarm);
     }
 }

@@ -70,21 +70,21 @@ impl Shape {
 
 type Shapes = BTreeMap<String, Shape>;
 
-/// Collects `Type.field`, `Type::Variant` and `Type::Variant.field` for all serialized types in `folder`. Relies on
+/// Collects `Type.field`, `Type::Variant` and `Type::Variant.field` for all serialized types in `dir`. Relies on
 /// rustfmt's layout.
-fn shapes_of(folder: &Path) -> Shapes {
+fn shapes_of(dir: &Path) -> Shapes {
     let mut shapes = Shapes::new();
-    for path in sources(folder) {
+    for path in sources(dir) {
         let text = fs::read_to_string(&path).expect("readable");
         let (mut item, mut variant, mut attributes) = (None::<(String, bool)>, String::new(), String::new());
         // Whether a multi-line attribute is still open.
-        let mut open = false;
+        let mut in_attribute = false;
         for line in text.lines() {
             let indent = line.len() - line.trim_start().len();
             let line = line.trim();
-            if open || line.starts_with("#[") {
+            if in_attribute || line.starts_with("#[") {
                 attributes.push_str(line);
-                open = !line.ends_with(']');
+                in_attribute = !line.ends_with(']');
                 continue;
             }
             if line.starts_with("//") || line.is_empty() {
@@ -140,8 +140,8 @@ fn shapes_of(folder: &Path) -> Shapes {
     shapes
 }
 
-fn sources(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+fn sources(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     let mut found = Vec::new();
     for entry in entries {
         let path = entry.expect("an entry").path();
@@ -171,14 +171,14 @@ fn write_the_list_of_this_commit() {
 }
 
 #[test]
-fn whatever_is_new_is_left_out_where_older_agents_read() {
+fn new_fields_are_hidden_from_older_agents() {
     let released: BTreeSet<&str> = RELEASED.lines().collect();
     assert!(released.len() > 300, "only {} names", released.len());
     let now = current_shapes();
-    let gone: Vec<&&str> = released.iter().filter(|name| !now.contains_key(**name)).collect();
+    let removed: Vec<&&str> = released.iter().filter(|name| !now.contains_key(**name)).collect();
     assert!(
-        gone.is_empty(),
-        "older agents write these, and need them: {gone:?}"
+        removed.is_empty(),
+        "older agents write these, and need them: {removed:?}"
     );
     let types: BTreeSet<&str> = released.iter().map(|name| type_of(name)).collect();
     for (name, shape) in &now {
@@ -190,9 +190,9 @@ fn whatever_is_new_is_left_out_where_older_agents_read() {
         let is_field = owner.is_some();
         let in_a_later_variant = owner.is_some_and(|owner| LATER_VARIANTS.contains(&owner));
         let listed = LATER_VARIANTS.contains(&name.as_str()) || ALWAYS_WRITTEN.contains(&name.as_str());
-        let left_out = shape.is_omitted_by_default();
+        let omitted_by_default = shape.is_omitted_by_default();
         assert!(
-            listed || in_a_later_variant || (is_field && left_out),
+            listed || in_a_later_variant || (is_field && omitted_by_default),
             "{name} is not known to agents of commit 0b0d566. A field: #[serde(default, skip_serializing_if = ...)], and \
              nothing else than the default where ClusterState::level is 0. A variant: see that it is written from a new \
              FEATURE_LEVEL on only, and list it here"
@@ -306,7 +306,7 @@ fn keys(value: &serde_json::Value, into: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn a_grant_at_level_0_says_nothing_that_older_agents_would_drop() {
+fn level_0_grant_has_only_released_fields() {
     let data = Some(DataId(7));
     let release = Release {
         data,
@@ -342,7 +342,7 @@ fn a_grant_at_level_0_says_nothing_that_older_agents_would_drop() {
             level,
             ..ClusterState::default()
         };
-        let command = Command::ChangeEpoch(Box::new(change.clone().decided_in(&state, &[])));
+        let command = Command::ChangeEpoch(Box::new(change.clone().with_gate_decision(&state, &[])));
         let mut found = BTreeSet::new();
         keys(&serde_json::to_value(command).expect("plain data"), &mut found);
         // Ignore the enum tag and node IDs.

@@ -4,18 +4,18 @@
 //! an earlier batch would write wrong values.
 
 use crate::catalog::Catalog;
-use crate::catalog::functions::{Known, known};
+use crate::catalog::functions::{FunctionKind, function_kind};
 use crate::model::{Body, Constraint, ConstraintKind, Name};
-use crate::read::{Subquery, UpdateParts, at_one_time, update_parts};
+use crate::parse::{Subquery, UpdateParts, pin_current_time, update_parts};
 use std::collections::BTreeSet;
 
 /// SQL for the start time of the whole update. The agent sets `pgctl.begun` for each batch. If it is unset, the batch's
 /// own start time is used.
-const BEGUN: &str =
+const START_TIME_SQL: &str =
     "coalesce(nullif(pg_catalog.current_setting('pgctl.begun', true), '')::timestamptz, pg_catalog.now())";
 
 /// Functions of common extensions that read nothing but their arguments.
-const PLAIN: [&str; 24] = [
+const SAFE_EXTENSION_FUNCTIONS: [&str; 24] = [
     "akeys",
     "crypt",
     "daitch_mokotoff",
@@ -42,7 +42,7 @@ const PLAIN: [&str; 24] = [
     "word_similarity",
 ];
 /// Built-in functions that depend on the transaction or session, or that run their own query.
-const NOT_PLAIN: [&str; 11] = [
+const UNSAFE_BUILTINS: [&str; 11] = [
     "age",
     "currval",
     "lastval",
@@ -55,7 +55,7 @@ const NOT_PLAIN: [&str; 11] = [
     "inet_client_port",
     "cursor_to_xml",
 ];
-const OF_MANY: [&str; 14] = [
+const AGGREGATES: [&str; 14] = [
     "array_agg",
     "avg",
     "bool_and",
@@ -77,77 +77,77 @@ const OF_MANY: [&str; 14] = [
 /// # Errors
 /// Returns the reason why the update must run as one statement. The reason is empty if `sql` is not a simple update of
 /// one table.
-pub fn of(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, String> {
+pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, String> {
     let mut parts = update_parts(sql).ok_or_else(String::new)?;
     let changed = catalog.changed_by_update(table)?;
-    calls(&parts.looks.calls, &changed, catalog)?;
-    for function in &catalog.unseen {
-        if let Some(known) = catalog.functions.get(function)
-            && let Some(what) = catalog.looks(&known.body, &changed)
+    check_calls(&parts.combined_expr.calls, &changed, catalog)?;
+    for function in &catalog.implicit_functions {
+        if let Some(definition) = catalog.functions.get(function)
+            && let Some(source) = catalog.find_dependency(&definition.body, &changed)
         {
             return Err(format!(
-                "{function}(), which operators or casts call, may read {what}, which the update changes"
+                "{function}(), which operators or casts call, may read {source}, which the update changes"
             ));
         }
     }
     for query in &parts.queries {
-        subquery(query, &changed, catalog)?;
+        check_subquery(query, &changed, catalog)?;
     }
     let times = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
-    let lower = parts.looks.sql.to_lowercase();
+    let lower = parts.combined_expr.sql.to_lowercase();
     if let Some(time) = times.iter().find(|time| lower.contains(**time)) {
         return Err(format!("{time} may return a different time in each batch"));
     }
-    if parts.looks.names.iter().any(|name| name == "default") {
-        defaults(&parts.columns, table, &changed, catalog)?;
+    if parts.combined_expr.names.iter().any(|name| name == "default") {
+        check_defaults(&parts.columns, table, &changed, catalog)?;
     }
-    keys(&parts.columns, table, catalog)?;
-    parts.set = at_one_time(&parts.set, BEGUN);
-    parts.filter = at_one_time(&parts.filter, BEGUN);
+    check_constraints(&parts.columns, table, catalog)?;
+    parts.set = pin_current_time(&parts.set, START_TIME_SQL);
+    parts.filter = pin_current_time(&parts.filter, START_TIME_SQL);
     Ok(parts)
 }
 
-fn calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
+fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
     for call in names {
         let name = call.rsplit('.').next().unwrap_or_default();
-        let own = catalog.functions.get(name).filter(|_| known(call).is_none());
-        if let Some(function) = own {
-            if let Some(what) = catalog.looks(&function.body, changed) {
-                return Err(format!("{name}() may read {what}, which the update changes"));
+        let user_function = catalog.functions.get(name).filter(|_| function_kind(call).is_none());
+        if let Some(function) = user_function {
+            if let Some(source) = catalog.find_dependency(&function.body, changed) {
+                return Err(format!("{name}() may read {source}, which the update changes"));
             }
             continue;
         }
-        let plain = match known(call) {
-            Some(Known::Grammar) => true,
-            Some(Known::Steady | Known::Volatile) => {
-                !NOT_PLAIN.contains(&name)
+        let is_safe = match function_kind(call) {
+            Some(FunctionKind::Keyword) => true,
+            Some(FunctionKind::NonVolatile | FunctionKind::Volatile) => {
+                !UNSAFE_BUILTINS.contains(&name)
                     && !["pg_", "txid_", "lo_"]
                         .iter()
-                        .any(|begin| name.starts_with(begin))
+                        .any(|prefix| name.starts_with(prefix))
                     && !name.contains("_to_xml")
             }
-            None => PLAIN.contains(&name) || name.starts_with("st_"),
+            None => SAFE_EXTENSION_FUNCTIONS.contains(&name) || name.starts_with("st_"),
         };
-        if !plain {
+        if !is_safe {
             return Err(format!("the data that {name}() reads is unknown"));
         }
     }
     Ok(())
 }
 
-fn subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
+fn check_subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
     for name in &query.reads {
         let lower = name.name.to_lowercase();
         let relation = Body {
             words: BTreeSet::from(["from".to_owned(), lower.clone()]),
-            hidden: false,
+            opaque: false,
         };
-        if catalog.looks(&relation, changed).is_some() {
+        if catalog.find_dependency(&relation, changed).is_some() {
             return Err(format!(
                 "the new values come from {name}, which the update changes"
             ));
         }
-        if catalog.called(&lower).next().is_none() {
+        if catalog.relations_named(&lower).next().is_none() {
             return Err(format!("the definition of {name} is unknown"));
         }
     }
@@ -156,22 +156,22 @@ fn subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalog) -> 
     if let Some(call) = query.expr.calls.iter().find(volatile) {
         return Err(format!("{call}() would return a different value in each batch"));
     }
-    let of_many = query
+    let has_aggregate = query
         .expr
         .calls
         .iter()
-        .any(|call| OF_MANY.contains(&call.as_str()));
-    let some = ["limit", "fetch", "offset", "tablesample", "over"]
+        .any(|call| AGGREGATES.contains(&call.as_str()));
+    let depends_on_row_set = ["limit", "fetch", "offset", "tablesample", "over"]
         .iter()
         .any(has);
-    if (of_many || some) && !query.of_each_row {
+    if (has_aggregate || depends_on_row_set) && !query.correlated {
         return Err("the subquery would be evaluated again for each batch".to_owned());
     }
     Ok(())
 }
 
 /// Checks the default expressions that `SET a = DEFAULT` would evaluate.
-fn defaults(
+fn check_defaults(
     columns: &[String],
     table: &Name,
     changed: &BTreeSet<String>,
@@ -182,8 +182,8 @@ fn defaults(
             .column(table, column)
             .and_then(|column| column.default.as_ref());
         let Some(default) = default else { continue };
-        calls(&default.calls, changed, catalog)?;
-        if at_one_time(&default.sql, BEGUN) != default.sql {
+        check_calls(&default.calls, changed, catalog)?;
+        if pin_current_time(&default.sql, START_TIME_SQL) != default.sql {
             return Err(format!(
                 "the default of {column} returns a different time in each batch"
             ));
@@ -193,32 +193,32 @@ fn defaults(
 }
 
 /// Rejects constraints that hold after the whole update but may be violated between two batches.
-fn keys(columns: &[String], table: &Name, catalog: &Catalog) -> Result<(), String> {
-    let set = |column: &String| columns.contains(column);
-    let own = catalog
+fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Result<(), String> {
+    let is_updated = |column: &String| columns.contains(column);
+    let constraints = catalog
         .table(table)
         .into_iter()
-        .flat_map(|known| &known.constraints);
-    for constraint in own {
+        .flat_map(|entry| &entry.constraints);
+    for constraint in constraints {
         let name = constraint.name.as_deref().unwrap_or_default();
         let deferrable = constraint.body.to_lowercase().contains("deferrable")
             && !constraint.body.to_lowercase().contains("not deferrable");
-        let broken = match &constraint.kind {
+        let at_risk = match &constraint.kind {
             ConstraintKind::Unique { columns, .. } | ConstraintKind::Exclude { columns } => {
-                deferrable && columns.iter().any(set)
+                deferrable && columns.iter().any(is_updated)
             }
-            ConstraintKind::ForeignKey { columns, parent, .. } => parent == table && columns.iter().any(set),
+            ConstraintKind::ForeignKey { columns, parent, .. } => parent == table && columns.iter().any(is_updated),
             _ => false,
         };
-        if broken {
+        if at_risk {
             return Err(format!("constraint {name} may be violated between batches"));
         }
     }
-    let refers = |constraint: &&Constraint| matches!(&constraint.kind, ConstraintKind::ForeignKey { parent_columns, .. } if parent_columns.iter().any(set));
+    let references_updated_column = |constraint: &&Constraint| matches!(&constraint.kind, ConstraintKind::ForeignKey { parent_columns, .. } if parent_columns.iter().any(is_updated));
     match catalog
         .referencing(table)
         .map(|(_, constraint)| constraint)
-        .find(refers)
+        .find(references_updated_column)
     {
         Some(constraint) => Err(format!(
             "{} references a column that the update changes",

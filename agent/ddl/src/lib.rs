@@ -1,9 +1,9 @@
 //! Analyzes how a schema change affects a running PostgreSQL server. The analysis uses only the SQL text: this crate
 //! accesses no server, file or clock.
 //!
-//! * [`read`] parses a script into a [`model`].
+//! * [`parse`] parses a script into a [`model`].
 //! * [`catalog`] tracks the schema.
-//! * [`verdict`] analyzes one statement, and [`lint`] a set of scripts.
+//! * [`analysis`] analyzes one statement, and [`lint`] a set of scripts.
 //! * [`report`] formats the findings, and [`rules`] explains them.
 //! * [`plan`] turns scripts into rollout steps.
 //! * [`expand`] plans type changes and renames during which the old and the new application run concurrently.
@@ -14,9 +14,9 @@ pub mod expand;
 pub mod lint;
 pub mod model;
 pub mod plan;
-pub mod read;
+pub mod parse;
 pub mod report;
 pub mod rules;
 mod suppression;
 pub mod text;
-pub mod verdict;
+pub mod analysis;

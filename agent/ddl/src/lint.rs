@@ -1,16 +1,16 @@
 //! Analyzes a set of scripts. It tracks the objects that earlier statements created, the locks that the open
 //! transaction holds, and suppression comments.
 
-mod points;
+mod savepoints;
 
 use crate::catalog::Catalog;
-use crate::model::{Act, Name, Statement, TableAction};
-use crate::read::{Script, first_lookalike, script, without_trailing_comment};
+use crate::model::{StatementKind, Name, Statement, TableAction};
+use crate::parse::{Script, first_lookalike, script, without_trailing_comment};
 use crate::rules;
-use crate::suppression::{Suppression, mistake, of_file, of_statement};
-use crate::text::{Holds, Runner, line_ending, runner};
-use crate::verdict::{Circumstances, Finding, LockMode, Severity, Verdict, judge};
-use points::Points;
+use crate::suppression::{Suppression, check_directive, of_file, of_statement};
+use crate::text::{TransactionMode, MigrationTool, line_ending, detect_tool};
+use crate::analysis::{AnalysisContext, Finding, LockMode, Severity, Analysis, analyze_statement};
+use savepoints::Savepoints;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,16 +98,16 @@ impl Options {
 
 /// A statement with its analysis.
 #[derive(Debug, Clone)]
-pub struct Judged {
+pub struct AnalyzedStatement {
     pub statement: Statement,
-    pub verdict: Verdict,
+    pub verdict: Analysis,
 }
 
 /// A file and its statements, in order.
 #[derive(Debug, Clone)]
-pub struct JudgedFile {
+pub struct AnalyzedFile {
     pub path: String,
-    pub statements: Vec<Judged>,
+    pub statements: Vec<AnalyzedStatement>,
     pub remarks: Vec<Remark>,
 }
 
@@ -120,7 +120,7 @@ pub struct Remark {
 }
 
 /// The remark for a down migration, whether it is a whole file or a section.
-pub const LEFT_OUT: &str =
+pub const SKIPPED_DOWN_MIGRATION: &str =
     "skipped: down migrations are read only from a separate file that is specified on its own";
 
 /// Reads a dump of a schema (`pg_dump --schema-only`).
@@ -134,29 +134,29 @@ pub fn schema(dump: &str) -> Catalog {
 ///
 /// # Errors
 /// Fails if the file contains no schema.
-pub fn given_schema(dump: &str) -> Result<(Catalog, Option<Remark>), Remark> {
-    let (mut catalog, doubt) = read_schema(dump);
+pub fn load_schema_file(dump: &str) -> Result<(Catalog, Option<Remark>), Remark> {
+    let (mut catalog, incomplete) = read_schema(dump);
     let empty = catalog.tables.is_empty() && catalog.functions.is_empty() && catalog.domains.is_empty();
     // The dump of an empty database is valid.
     if empty && !dump.contains("PostgreSQL database dump") {
-        return Err(doubt.unwrap_or(Remark {
+        return Err(incomplete.unwrap_or(Remark {
             line: 1,
             message: "the file creates no tables".to_owned(),
         }));
     }
-    catalog.complete = doubt.is_none();
-    Ok((catalog, doubt))
+    catalog.complete = incomplete.is_none();
+    Ok((catalog, incomplete))
 }
 
 /// Returns the schema and the first sign, if any, that the dump is incomplete.
 fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
     let mut catalog = Catalog::default();
     catalog.complete = true;
-    let mut doubt = None;
+    let mut incomplete = None;
     for statement in script(dump).statements {
-        let missing = match &statement.act {
-            Act::Unread { line, reason } => Some((*line, reason.clone())),
-            Act::AlterTable { table, .. } | Act::CreateIndex { table, .. } => {
+        let missing = match &statement.kind {
+            StatementKind::Unparsed { line, reason } => Some((*line, reason.clone())),
+            StatementKind::AlterTable { table, .. } | StatementKind::CreateIndex { table, .. } => {
                 let table = catalog.resolve(table);
                 let known = catalog.tables.contains_key(&table) || catalog.sequences.contains_key(&table);
                 (!known).then(|| {
@@ -168,18 +168,18 @@ fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
             }
             _ => None,
         };
-        if let (None, Some((line, message))) = (&doubt, missing) {
-            doubt = Some(Remark { line, message });
+        if let (None, Some((line, message))) = (&incomplete, missing) {
+            incomplete = Some(Remark { line, message });
         }
-        catalog.apply(&statement.act);
+        catalog.apply(&statement.kind);
     }
     catalog.search_path = None;
-    (catalog, doubt)
+    (catalog, incomplete)
 }
 
 /// Analyzes files together, in the given order.
 #[must_use]
-pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options) -> Vec<JudgedFile> {
+pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options) -> Vec<AnalyzedFile> {
     files
         .iter()
         .enumerate()
@@ -187,10 +187,10 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
             let read = script(text);
             if number < options.deployed {
                 for statement in &read.statements {
-                    catalog.apply(&statement.act);
+                    catalog.apply(&statement.kind);
                 }
                 catalog.search_path = None;
-                return JudgedFile {
+                return AnalyzedFile {
                     path: path.clone(),
                     statements: Vec::new(),
                     remarks: Vec::new(),
@@ -199,13 +199,13 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
             let file = if options.history { number + 1 } else { 1 };
             catalog.file = u32::try_from(file).unwrap_or(u32::MAX);
             catalog.search_path = None;
-            let backwards = read.backwards.iter().map(|line| Remark {
+            let backwards = read.down_sections.iter().map(|line| Remark {
                 line: *line,
-                message: format!("the following section is {LEFT_OUT}"),
+                message: format!("the following section is {SKIPPED_DOWN_MIGRATION}"),
             });
             let comments = read.comments.iter().flatten();
-            let mistakes = comments.filter_map(|(line, text)| mistake(*line, text));
-            JudgedFile {
+            let mistakes = comments.filter_map(|(line, text)| check_directive(*line, text));
+            AnalyzedFile {
                 path: path.clone(),
                 remarks: backwards
                     .chain(mistakes)
@@ -220,7 +220,7 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
 
 /// Reports a pasted character in a statement that is valid, but probably names the wrong object.
 fn lookalike(statement: &Statement) -> Option<Remark> {
-    if matches!(statement.act, Act::Unread { .. } | Act::Meta(_)) {
+    if matches!(statement.kind, StatementKind::Unparsed { .. } | StatementKind::PsqlCommand(_)) {
         return None;
     }
     let (offset, message) = first_lookalike(&statement.sql)?;
@@ -229,39 +229,39 @@ fn lookalike(statement: &Statement) -> Option<Remark> {
 }
 
 /// Returns the migration tool that wraps this file in a transaction, if one is recognized.
-fn runner_of(path: &str, text: &str, script: &Script, options: &Options) -> Option<Runner> {
-    let runner = runner(path, text).filter(|_| options.history && !options.alone.contains(path))?;
+fn runner_of(path: &str, text: &str, script: &Script, options: &Options) -> Option<MigrationTool> {
+    let runner = detect_tool(path, text).filter(|_| options.history && !options.alone.contains(path))?;
     let mut statements = script
         .statements
         .iter()
-        .filter(|statement| !matches!(statement.act, Act::Set { .. }));
-    let holds = match runner.holds {
-        Holds::Always => true,
-        Holds::Several => script.statements.len() > 1,
-        Holds::Mixed => !statements.all(|statement| concurrent(&statement.act)),
+        .filter(|statement| !matches!(statement.kind, StatementKind::Set { .. }));
+    let uses_transaction = match runner.transaction_mode {
+        TransactionMode::Always => true,
+        TransactionMode::IfMultipleStatements => script.statements.len() > 1,
+        TransactionMode::UnlessAllConcurrent => !statements.all(|statement| is_concurrent(&statement.kind)),
     };
-    holds.then_some(runner)
+    uses_transaction.then_some(runner)
 }
 
-impl JudgedFile {
+impl AnalyzedFile {
     /// Returns the result for a file that could not be decoded as text.
     #[must_use]
-    pub fn unread(path: &str, line: usize, reason: &str) -> JudgedFile {
+    pub fn unreadable(path: &str, line: usize, reason: &str) -> AnalyzedFile {
         let statement = Statement {
             line,
             start: 0,
             end: 0,
             sql: String::new(),
-            act: Act::Unread {
+            kind: StatementKind::Unparsed {
                 line,
                 reason: reason.to_owned(),
             },
         };
-        JudgedFile {
+        AnalyzedFile {
             path: path.to_owned(),
-            statements: vec![Judged {
+            statements: vec![AnalyzedStatement {
                 statement,
-                verdict: Verdict::default(),
+                verdict: Analysis::default(),
             }],
             remarks: Vec::new(),
         }
@@ -269,13 +269,13 @@ impl JudgedFile {
 
     /// Returns the result for a file that was skipped because it is a down migration.
     #[must_use]
-    pub fn left_out(path: &str) -> JudgedFile {
-        JudgedFile {
+    pub fn skipped(path: &str) -> AnalyzedFile {
+        AnalyzedFile {
             path: path.to_owned(),
             statements: Vec::new(),
             remarks: vec![Remark {
                 line: 1,
-                message: LEFT_OUT.to_owned(),
+                message: SKIPPED_DOWN_MIGRATION.to_owned(),
             }],
         }
     }
@@ -285,7 +285,7 @@ impl JudgedFile {
 struct Session<'o> {
     options: &'o Options,
     /// The migration tool that wraps the file in a transaction.
-    runner: Option<Runner>,
+    runner: Option<MigrationTool>,
     explicit_transaction: bool,
     utc: bool,
     /// The statement that set `lock_timeout`, while that setting is in effect.
@@ -298,7 +298,7 @@ struct Session<'o> {
 }
 
 impl<'o> Session<'o> {
-    fn new(options: &'o Options, runner: Option<Runner>) -> Session<'o> {
+    fn new(options: &'o Options, runner: Option<MigrationTool>) -> Session<'o> {
         Session {
             options,
             runner,
@@ -315,17 +315,17 @@ impl<'o> Session<'o> {
         self.explicit_transaction || self.options.transaction || self.runner.is_some()
     }
 
-    fn run(mut self, script: Script, catalog: &mut Catalog) -> Vec<Judged> {
+    fn run(mut self, script: Script, catalog: &mut Catalog) -> Vec<AnalyzedStatement> {
         let file_wide: Vec<Suppression> = script
             .comments
             .iter()
             .flatten()
             .filter_map(|(_, text)| of_file(text))
             .collect();
-        let mut judged = Vec::new();
-        let mut points = Points::of(&script.statements, self.in_transaction(), catalog);
+        let mut analyzed = Vec::new();
+        let mut savepoints = Savepoints::new(&script.statements, self.in_transaction(), catalog);
         for (statement, comments) in script.statements.into_iter().zip(script.comments) {
-            let circumstances = Circumstances {
+            let circumstances = AnalysisContext {
                 version: self.options.pg,
                 fix_version: if self.options.portable {
                     OLDEST
@@ -334,18 +334,18 @@ impl<'o> Session<'o> {
                 },
                 in_transaction: self.in_transaction(),
                 utc: self.utc,
-                runner: self.runner.map_or("", |runner| runner.said),
-                doubt: self.runner.is_some_and(|runner| runner.doubt)
+                tool_hint: self.runner.map_or("", |runner| runner.hint),
+                tool_version_dependent: self.runner.is_some_and(|runner| runner.version_dependent)
                     && !self.explicit_transaction
                     && !self.options.transaction,
             };
-            let mut verdict = judge(&statement, catalog, circumstances);
-            self.together(&statement, &mut verdict, catalog);
+            let mut verdict = analyze_statement(&statement, catalog, circumstances);
+            self.check_across_statements(&statement, &mut verdict, catalog);
             for finding in &mut verdict.findings {
-                let felt = rules::felt(finding.rule);
-                if !felt.is_empty() && !finding.message.contains(". ") {
+                let impact_text = rules::user_impact(finding.rule);
+                if !impact_text.is_empty() && !finding.message.contains(". ") {
                     finding.message.push(' ');
-                    finding.message.push_str(felt);
+                    finding.message.push_str(impact_text);
                 }
             }
             if let Some(relation) = verdict.earlier.take() {
@@ -357,114 +357,114 @@ impl<'o> Session<'o> {
                     ));
                 }
             }
-            catalog.apply(&statement.act);
-            points.turn(&statement.act, catalog);
-            self.settings(&statement);
-            let own: Vec<Suppression> = comments
+            catalog.apply(&statement.kind);
+            savepoints.apply(&statement.kind, catalog);
+            self.track_settings(&statement);
+            let statement_level: Vec<Suppression> = comments
                 .iter()
                 .filter_map(|(_, text)| of_statement(text))
                 .collect();
-            self.suppress(&mut verdict, &file_wide, &own);
-            judged.push(Judged { statement, verdict });
+            self.suppress(&mut verdict, &file_wide, &statement_level);
+            analyzed.push(AnalyzedStatement { statement, verdict });
         }
-        judged
+        analyzed
     }
 
     /// Applies the rules that depend on several statements: H46, H64, H75, H76 and H78.
-    fn together(&mut self, statement: &Statement, verdict: &mut Verdict, catalog: &Catalog) {
-        let mut say = |rule, severity, message: String, safe: &str| {
+    fn check_across_statements(&mut self, statement: &Statement, verdict: &mut Analysis, catalog: &Catalog) {
+        let mut report = |rule, severity, message: String, safe: &str| {
             verdict.findings.push(Finding {
                 rule,
                 severity,
                 message,
-                safe: safe.to_owned(),
+                safe_sql: safe.to_owned(),
             });
         };
-        match &statement.act {
-            Act::Commit | Act::Rollback | Act::Begin => {
+        match &statement.kind {
+            StatementKind::Commit | StatementKind::Rollback | StatementKind::Begin => {
                 self.held.clear();
                 self.new_values.clear();
                 return;
             }
-            Act::AlterType {
-                what: crate::model::TypeAct::AddValue(value),
+            StatementKind::AlterType {
+                what: crate::model::TypeAction::AddValue(value),
                 ..
             } if self.in_transaction() => self.new_values.push(value.clone()),
-            act => {
+            kind => {
                 let used = self.new_values.iter().find(|value| {
-                    strings_of(act).contains(value) || statement.sql.contains(&format!("'{value}'"))
+                    strings_of(kind).contains(value) || statement.sql.contains(&format!("'{value}'"))
                 });
                 if let Some(value) = used {
                     let message = format!(
                         "Enum value '{value}' was added in this transaction and cannot be used until it commits (55P04). Add \
                          the value in a separate transaction."
                     );
-                    say("H64", Severity::Danger, message, "");
+                    report("H64", Severity::Danger, message, "");
                 }
             }
         }
-        let hot: Vec<(Name, LockMode)> = verdict
+        let existing_locks: Vec<(Name, LockMode)> = verdict
             .locks
             .iter()
-            .filter(|(name, _)| !catalog.fresh(name))
+            .filter(|(name, _)| !catalog.is_new(name))
             .map(|(name, mode)| (name.clone(), *mode))
             .collect();
-        let alone: Vec<Name> = hot
+        let write_locked: Vec<Name> = existing_locks
             .iter()
             .filter(|(name, mode)| {
                 *mode >= LockMode::ShareRowExclusive && !catalog.indexes.contains_key(name)
             })
             .map(|(name, _)| name.clone())
             .collect();
-        let mut say = |rule, severity, message: String, safe: &str| {
+        let mut report = |rule, severity, message: String, safe: &str| {
             verdict.findings.push(Finding {
                 rule,
                 severity,
                 message,
-                safe: safe.to_owned(),
+                safe_sql: safe.to_owned(),
             });
         };
         if self.in_transaction() {
-            let rows = matches!(
-                statement.act,
-                Act::Update { .. }
-                    | Act::Delete { .. }
-                    | Act::Insert { from_query: true, .. }
-                    | Act::With { .. }
+            let writes_rows = matches!(
+                statement.kind,
+                StatementKind::Update { .. }
+                    | StatementKind::Delete { .. }
+                    | StatementKind::Insert { from_query: true, .. }
+                    | StatementKind::With { .. }
             );
             if let Some(first) = self.held.first() {
-                let another = alone.iter().find(|name| !self.held.contains(name));
+                let another = write_locked.iter().find(|name| !self.held.contains(name));
                 if let Some(another) = another {
                     let message = format!(
                         "The transaction holds a lock on {first} while waiting for {another}, which blocks both tables and can \
                          deadlock with a transaction that locks them in the opposite order. Change one table per transaction."
                     );
-                    say("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
-                } else if rows {
+                    report("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
+                } else if writes_rows {
                     let message = format!(
                         "The lock that earlier DDL took on {first} blocks other sessions until these rows are written. Commit \
                          the DDL first."
                     );
-                    say("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
+                    report("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
                 }
             }
-            for name in &alone {
+            for name in &write_locked {
                 if !self.held.contains(name) {
                     self.held.push(name.clone());
                 }
             }
         }
         let ddl = !matches!(
-            statement.act,
-            Act::Insert { .. } | Act::Update { .. } | Act::Delete { .. }
+            statement.kind,
+            StatementKind::Insert { .. } | StatementKind::Update { .. } | StatementKind::Delete { .. }
         );
-        if ddl && !alone.is_empty() && self.lock_timeout.is_none() && !self.advised {
+        if ddl && !write_locked.is_empty() && self.lock_timeout.is_none() && !self.advised {
             self.advised = true;
             let message = format!(
                 "Without a lock_timeout, waiting for the lock on {} blocks later queries until the longest transaction ends.",
-                alone[0]
+                write_locked[0]
             );
-            say("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
+            report("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
         }
         if let (Some(timeout), Some(fix)) = (&self.lock_timeout, &mut verdict.fix) {
             // H46: a lock timeout would cancel a CONCURRENTLY command and leave an invalid index.
@@ -479,11 +479,11 @@ impl<'o> Session<'o> {
                 })
                 .collect();
         }
-        if self.lock_timeout.is_some() && concurrent(&statement.act) {
+        if self.lock_timeout.is_some() && is_concurrent(&statement.kind) {
             let message = "A lock_timeout can cancel a CONCURRENTLY command while it waits for old transactions, leaving an \
                 invalid index. Disable the timeout, because this wait does not block reads or writes."
                 .to_owned();
-            say("H46", Severity::Advice, message, "SET lock_timeout = 0;");
+            report("H46", Severity::Advice, message, "SET lock_timeout = 0;");
         }
         if let Some(table) = verdict.rewrites.iter().next() {
             let message = format!(
@@ -494,16 +494,16 @@ impl<'o> Session<'o> {
                 rule: "H78",
                 severity: Severity::Advice,
                 message,
-                safe: String::new(),
+                safe_sql: String::new(),
             });
         }
     }
 
-    fn settings(&mut self, statement: &Statement) {
-        match &statement.act {
-            Act::Begin => self.explicit_transaction = true,
-            Act::Commit | Act::Rollback => self.explicit_transaction = false,
-            Act::Set { name, value, .. } => match name.to_ascii_lowercase().as_str() {
+    fn track_settings(&mut self, statement: &Statement) {
+        match &statement.kind {
+            StatementKind::Begin => self.explicit_transaction = true,
+            StatementKind::Commit | StatementKind::Rollback => self.explicit_transaction = false,
+            StatementKind::Set { name, value, .. } => match name.to_ascii_lowercase().as_str() {
                 "timezone" => {
                     self.utc = matches!(value.to_ascii_uppercase().as_str(), "UTC" | "GMT" | "ETC/UTC")
                 }
@@ -517,21 +517,21 @@ impl<'o> Session<'o> {
         }
     }
 
-    fn suppress(&self, verdict: &mut Verdict, file_wide: &[Suppression], own: &[Suppression]) {
-        let mut unreasoned = Vec::new();
-        for suppression in own.iter().chain(file_wide) {
-            if !suppression.reasoned {
-                unreasoned.extend(&suppression.rules);
+    fn suppress(&self, verdict: &mut Analysis, file_wide: &[Suppression], statement_level: &[Suppression]) {
+        let mut without_reason = Vec::new();
+        for suppression in statement_level.iter().chain(file_wide) {
+            if !suppression.has_reason {
+                without_reason.extend(&suppression.rules);
             }
         }
-        let is = |word: &String, id: &str| rules::find(word).is_some_and(|rule| rule.id == id);
+        let matches_rule = |word: &String, id: &str| rules::find(word).is_some_and(|rule| rule.id == id);
         let mut accepted = false;
         verdict.findings.retain(|finding| {
-            let suppressed = own
+            let suppressed = statement_level
                 .iter()
                 .chain(file_wide)
-                .any(|suppression| suppression.reasoned && suppression.rules.contains(&finding.rule));
-            let kept = !suppressed && !self.options.ignore.iter().any(|rule| is(rule, finding.rule));
+                .any(|suppression| suppression.has_reason && suppression.rules.contains(&finding.rule));
+            let kept = !suppressed && !self.options.ignore.iter().any(|rule| matches_rule(rule, finding.rule));
             accepted |= !kept;
             kept
         });
@@ -544,11 +544,11 @@ impl<'o> Session<'o> {
                 .options
                 .severity
                 .iter()
-                .find(|(rule, _)| is(rule, finding.rule));
+                .find(|(rule, _)| matches_rule(rule, finding.rule));
             if let Some((_, severity)) = severity {
                 finding.severity = *severity;
             }
-            if unreasoned.contains(&finding.rule) {
+            if without_reason.contains(&finding.rule) {
                 finding.message.push_str(
                     " (Not suppressed: a suppression needs a reason, `-- pgctl:ignore H45 because ...`.)",
                 );
@@ -557,19 +557,19 @@ impl<'o> Session<'o> {
     }
 }
 
-fn strings_of(act: &Act) -> &[String] {
-    match act {
-        Act::Insert { strings, .. } | Act::Update { strings, .. } | Act::Query { strings, .. } => strings,
+fn strings_of(kind: &StatementKind) -> &[String] {
+    match kind {
+        StatementKind::Insert { strings, .. } | StatementKind::Update { strings, .. } | StatementKind::Query { strings, .. } => strings,
         _ => &[],
     }
 }
 
-fn concurrent(act: &Act) -> bool {
-    match act {
-        Act::CreateIndex { concurrently, .. }
-        | Act::Reindex { concurrently, .. }
-        | Act::Drop { concurrently, .. } => *concurrently,
-        Act::AlterTable { parts, .. } => parts.iter().any(|part| {
+fn is_concurrent(kind: &StatementKind) -> bool {
+    match kind {
+        StatementKind::CreateIndex { concurrently, .. }
+        | StatementKind::Reindex { concurrently, .. }
+        | StatementKind::Drop { concurrently, .. } => *concurrently,
+        StatementKind::AlterTable { parts, .. } => parts.iter().any(|part| {
             matches!(
                 part.action,
                 TableAction::DetachPartition {
@@ -584,17 +584,17 @@ fn concurrent(act: &Act) -> bool {
 
 /// Returns the script with all automatic fixes applied, and the number of statements replaced.
 #[must_use]
-pub fn fixed(text: &str, file: &JudgedFile) -> (String, usize) {
+pub fn apply_fixes(text: &str, file: &AnalyzedFile) -> (String, usize) {
     let mut out = String::new();
     let (mut at, mut count) = (0, 0);
     let newline = line_ending(text);
-    for judged in &file.statements {
-        let (Some(steps), false) = (&judged.verdict.fix, judged.verdict.findings.is_empty()) else {
+    for analyzed in &file.statements {
+        let (Some(steps), false) = (&analyzed.verdict.fix, analyzed.verdict.findings.is_empty()) else {
             continue;
         };
-        out.push_str(text.get(at..judged.statement.start).unwrap_or_default());
+        out.push_str(text.get(at..analyzed.statement.start).unwrap_or_default());
         out.push_str(&steps.join(newline));
-        at = judged.statement.end;
+        at = analyzed.statement.end;
         count += 1;
     }
     out.push_str(text.get(at..).unwrap_or_default());

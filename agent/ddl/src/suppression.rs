@@ -13,7 +13,7 @@ const DOWN: &str = "down";
 pub struct Suppression {
     /// The IDs of the suppressed rules.
     pub rules: Vec<&'static str>,
-    pub reasoned: bool,
+    pub has_reason: bool,
 }
 
 /// Parses a statement-level suppression.
@@ -26,50 +26,50 @@ pub fn of_file(comment: &str) -> Option<Suppression> {
     suppression(comment, FILE)
 }
 
-fn suppression(comment: &str, wanted: &str) -> Option<Suppression> {
-    let (mark, rest) = marked(comment)?;
-    let (rules, reason) = parts(rest);
-    (mark == wanted).then(|| Suppression {
+fn suppression(comment: &str, expected_directive: &str) -> Option<Suppression> {
+    let (directive, rest) = split_directive(comment)?;
+    let (rules, reason) = split_rules_and_reason(rest);
+    (directive == expected_directive).then(|| Suppression {
         rules: rules.filter_map(find).map(|rule| rule.id).collect(),
-        reasoned: !reason.trim().is_empty(),
+        has_reason: !reason.trim().is_empty(),
     })
 }
 
 /// Returns the directive after `pgctl:` and the remaining text.
-fn marked(comment: &str) -> Option<(&str, &str)> {
+fn split_directive(comment: &str) -> Option<(&str, &str)> {
     let rest = comment.strip_prefix("pgctl:")?;
     Some(rest.split_once(char::is_whitespace).unwrap_or((rest, "")))
 }
 
 /// Returns the rule names as written, and the reason.
-fn parts(rest: &str) -> (impl Iterator<Item = &str>, &str) {
+fn split_rules_and_reason(rest: &str) -> (impl Iterator<Item = &str>, &str) {
     let (rules, reason) = rest.split_once("because").unwrap_or((rest, ""));
     let rules = rules.split(|c: char| c == ',' || c.is_whitespace());
     (rules.filter(|word| !word.is_empty()), reason)
 }
 
 /// Returns a remark if a comment has an unknown directive or names an unknown rule.
-pub fn mistake(line: usize, comment: &str) -> Option<Remark> {
-    let (mark, rest) = marked(comment)?;
-    let (mut rules, _) = parts(rest);
-    let message = match mark {
+pub fn check_directive(line: usize, comment: &str) -> Option<Remark> {
+    let (directive, rest) = split_directive(comment)?;
+    let (mut rules, _) = split_rules_and_reason(rest);
+    let message = match directive {
         DOWN => return None,
         STATEMENT | FILE => {
             let word = rules.find(|word| find(word).is_none())?;
             format!(
                 "unknown rule \"{word}\" suppresses nothing{}; see docs/ddl-rules.md for rule IDs and names, and put the \
                  reason after `because`",
-                alike(word)
+                suggestion(word)
             )
         }
         _ => format!(
-            "unknown directive pgctl:{mark}; to suppress a rule, write `-- pgctl:ignore H45 because the table is empty`"
+            "unknown directive pgctl:{directive}; to suppress a rule, write `-- pgctl:ignore H45 because the table is empty`"
         ),
     };
     Some(Remark { line, message })
 }
 
-fn alike(word: &str) -> String {
+fn suggestion(word: &str) -> String {
     let word = word.to_ascii_lowercase();
     let near = RULES
         .iter()
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_suppression_that_has_no_effect_is_told() {
+    fn reports_ineffective_suppressions() {
         for (comment, hint) in [
             ("pgctl:ignore H45 because it is tiny", None),
             ("pgctl:ignore h45, create-index because it is tiny", None),
@@ -105,12 +105,12 @@ mod tests {
             ),
             ("pgctl: ignore H45 because it is tiny", Some("unknown directive")),
         ] {
-            let said = mistake(1, comment).map(|remark| remark.message);
+            let message = check_directive(1, comment).map(|remark| remark.message);
             match hint {
-                None => assert_eq!(said, None, "{comment}"),
+                None => assert_eq!(message, None, "{comment}"),
                 Some(hint) => assert!(
-                    said.as_deref().unwrap_or_default().contains(hint),
-                    "{comment}: {said:?}"
+                    message.as_deref().unwrap_or_default().contains(hint),
+                    "{comment}: {message:?}"
                 ),
             }
         }

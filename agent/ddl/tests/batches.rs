@@ -27,9 +27,9 @@ CREATE TABLE once (id int PRIMARY KEY, n int);
 CREATE TRIGGER once AFTER UPDATE ON once FOR EACH STATEMENT EXECUTE FUNCTION note();
 ";
 
-fn class(schema_too: &str, sql: &str) -> &'static str {
+fn class(extra_schema: &str, sql: &str) -> &'static str {
     let files = [("x.sql".to_owned(), sql.to_owned())];
-    let catalog = schema(&format!("{SCHEMA}{schema_too}"));
+    let catalog = schema(&format!("{SCHEMA}{extra_schema}"));
     let options = PlanOptions {
         lint: Options::default(),
         as_written: false,
@@ -39,7 +39,7 @@ fn class(schema_too: &str, sql: &str) -> &'static str {
 }
 
 #[test]
-fn an_update_that_may_see_its_own_work_is_one_statement() {
+fn update_that_may_read_its_own_writes_is_not_batched() {
     for sql in [
         "UPDATE w SET v = v + (SELECT s FROM total)",
         "UPDATE w SET v = v + (SELECT s FROM above)",
@@ -67,7 +67,7 @@ fn an_update_that_may_see_its_own_work_is_one_statement() {
 }
 
 #[test]
-fn an_update_that_looks_at_its_own_row_or_at_what_stays_goes_in_batches() {
+fn update_reading_only_own_row_or_unchanged_data_is_batched() {
     for sql in [
         "UPDATE w SET v = v + 1",
         "UPDATE w SET v = plain(v), a = lower(a) WHERE v IS NULL",
@@ -82,19 +82,19 @@ fn an_update_that_looks_at_its_own_row_or_at_what_stays_goes_in_batches() {
 }
 
 #[test]
-fn what_operators_and_casts_call_is_looked_into() {
-    for too in [
+fn analyzes_functions_behind_operators_and_casts() {
+    for extra_schema in [
         "CREATE FUNCTION share(numeric, int) RETURNS numeric STABLE LANGUAGE sql AS $$ SELECT $1 / sum(v) FROM w $$;
          CREATE OPERATOR public.%% (FUNCTION = public.share, LEFTARG = numeric, RIGHTARG = int);",
         "CREATE FUNCTION share(other) RETURNS numeric STABLE LANGUAGE sql AS $$ SELECT sum(v) FROM w $$;
          CREATE CAST (other AS numeric) WITH FUNCTION public.share(other);",
     ] {
-        assert_eq!(class(too, "UPDATE w SET v = v %% 1"), "transaction", "{too}");
+        assert_eq!(class(extra_schema, "UPDATE w SET v = v %% 1"), "transaction", "{extra_schema}");
     }
 }
 
 #[test]
-fn all_batches_are_of_one_time() {
+fn all_batches_use_the_same_current_time() {
     let files = [(
         "x.sql".to_owned(),
         "UPDATE w SET made = now(), a = current_date::text WHERE made < pg_catalog.now() - interval '1 day'"

@@ -1,10 +1,10 @@
 //! Tests linting a migration history, which a migration tool applies file by file.
 
 use ddl::catalog::Catalog;
-use ddl::lint::{JudgedFile, Options, fixed, lint, schema};
-use ddl::verdict::Severity;
+use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint, schema};
+use ddl::analysis::Severity;
 
-fn judged(files: &[(&str, &str)], catalog: Catalog) -> Vec<JudgedFile> {
+fn analyzed(files: &[(&str, &str)], catalog: Catalog) -> Vec<AnalyzedFile> {
     let files: Vec<(String, String)> = files
         .iter()
         .map(|(path, text)| ((*path).to_owned(), (*text).to_owned()))
@@ -17,10 +17,10 @@ fn judged(files: &[(&str, &str)], catalog: Catalog) -> Vec<JudgedFile> {
 }
 
 /// Returns the rule and severity of each warning and danger in the last file.
-fn said(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str, Severity)> {
-    let judged = judged(files, catalog);
-    let last = judged.last().expect("a file");
-    let findings = last.statements.iter().flat_map(|judged| &judged.verdict.findings);
+fn count_findings(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str, Severity)> {
+    let analyzed = analyzed(files, catalog);
+    let last = analyzed.last().expect("a file");
+    let findings = last.statements.iter().flat_map(|analyzed| &analyzed.verdict.findings);
     findings
         .filter(|finding| finding.severity > Severity::Advice)
         .map(|finding| (finding.rule, finding.severity))
@@ -28,14 +28,14 @@ fn said(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str, Severity
 }
 
 fn dangers(files: &[(&str, &str)], catalog: Catalog) -> Vec<&'static str> {
-    let said = said(files, catalog).into_iter();
-    said.filter(|(_, severity)| *severity == Severity::Danger)
+    let findings_of_last_file = count_findings(files, catalog).into_iter();
+    findings_of_last_file.filter(|(_, severity)| *severity == Severity::Danger)
         .map(|(rule, _)| rule)
         .collect()
 }
 
 #[test]
-fn what_the_same_file_makes_is_in_nobodys_use() {
+fn objects_created_in_the_same_file_have_no_findings() {
     for sql in [
         "CREATE TABLE IF NOT EXISTS n (id int PRIMARY KEY, o int); CREATE INDEX IF NOT EXISTS n_o ON n (o); ALTER TABLE n ADD CHECK (o > 0);",
         "CREATE TYPE m AS ENUM ('a'); CREATE TYPE x AS ENUM ('b'); DROP TYPE x; ALTER TYPE m RENAME TO n; ALTER TYPE n RENAME VALUE 'a' TO 'c';",
@@ -45,19 +45,19 @@ fn what_the_same_file_makes_is_in_nobodys_use() {
         "CREATE TABLE \"User\" (id int); ALTER TABLE \"User\" RENAME COLUMN id TO \"userId\"; CREATE INDEX ON \"User\" (\"userId\"); DROP TABLE \"User\";",
         "CREATE MATERIALIZED VIEW v AS SELECT 1 AS a; CREATE UNIQUE INDEX ON v (a); REFRESH MATERIALIZED VIEW v;",
     ] {
-        assert_eq!(said(&[("1.sql", sql)], Catalog::default()), [], "{sql}");
+        assert_eq!(count_findings(&[("1.sql", sql)], Catalog::default()), [], "{sql}");
     }
 }
 
 #[test]
-fn what_an_earlier_file_makes_may_be_in_use() {
+fn objects_from_earlier_files_get_warnings() {
     let files = [
         ("1.sql", "CREATE TABLE orders (id bigint PRIMARY KEY, day date);"),
         ("2.sql", "CREATE INDEX orders_day ON orders (day);"),
     ];
-    assert_eq!(said(&files, Catalog::default()), [("H45", Severity::Warning)]);
-    let judged = judged(&files, Catalog::default());
-    let (text, count) = fixed(files[1].1, &judged[1]);
+    assert_eq!(count_findings(&files, Catalog::default()), [("H45", Severity::Warning)]);
+    let analyzed = analyzed(&files, Catalog::default());
+    let (text, count) = apply_fixes(files[1].1, &analyzed[1]);
     assert_eq!(
         (text.as_str(), count),
         (files[1].1, 0),
@@ -68,7 +68,7 @@ fn what_an_earlier_file_makes_may_be_in_use() {
 }
 
 #[test]
-fn what_a_renamed_thing_costs_is_not_missed() {
+fn tracks_rewrites_and_scans_across_renames() {
     let dump = "CREATE TYPE mood AS ENUM ('a', 'b'); CREATE DOMAIN code AS int;
         CREATE TABLE person (id bigint PRIMARY KEY, m mood, c code, n int NOT NULL, name varchar(10), boss bigint REFERENCES person (id));
         CREATE TABLE pet (id bigint PRIMARY KEY, person bigint, CONSTRAINT of_whom FOREIGN KEY (person) REFERENCES person (id));
@@ -125,20 +125,20 @@ fn what_a_renamed_thing_costs_is_not_missed() {
             true,
         ),
     ] {
-        let judged = judged(&[("1.sql", sql)], schema(dump));
-        let last = &judged[0].statements.last().expect("a statement").verdict;
+        let analyzed = analyzed(&[("1.sql", sql)], schema(dump));
+        let last = &analyzed[0].statements.last().expect("a statement").verdict;
         assert_eq!(!last.rewrites.is_empty(), rewrites, "{sql}: {last:?}");
         assert_eq!(!last.scans.is_empty(), scans, "{sql}: {last:?}");
     }
     // A foreign key's referenced table is locked under its new name.
     let sql = "ALTER TABLE person RENAME TO people; ALTER TABLE pet DROP CONSTRAINT of_whom;";
-    let judged = judged(&[("1.sql", sql)], schema(dump));
-    let locks = &judged[0].statements[1].verdict.locks;
+    let analyzed = analyzed(&[("1.sql", sql)], schema(dump));
+    let locks = &analyzed[0].statements[1].verdict.locks;
     assert!(locks.keys().any(|name| name.name == "people"), "{locks:?}");
 }
 
 #[test]
-fn a_tool_that_runs_files_in_a_transaction_is_known() {
+fn detects_tools_that_wrap_files_in_transactions() {
     let build = "CREATE INDEX CONCURRENTLY i ON t (a);";
     let two = format!("{build}\nALTER TABLE t ADD c int;");
     let mark = |mark: &str| format!("{mark}\n{build}");
@@ -162,33 +162,33 @@ fn a_tool_that_runs_files_in_a_transaction_is_known() {
         ("20200101_x/migration.sql", build.to_owned(), None),
         ("20200101_x/migration.sql", two, Some(Severity::Warning)),
     ] {
-        let said = said(&[(path, &text)], Catalog::default());
-        let refused = said
+        let findings_of_last_file = count_findings(&[(path, &text)], Catalog::default());
+        let refused = findings_of_last_file
             .iter()
             .find(|(rule, _)| *rule == "H77")
             .map(|(_, severity)| *severity);
         assert_eq!(refused, expected, "{path}: {text}");
     }
     let text = "-- migrate:up\nCREATE INDEX i ON t (a);\n";
-    let judged = judged(&[("1.sql", text)], Catalog::default());
+    let analyzed = analyzed(&[("1.sql", text)], Catalog::default());
     assert_eq!(
-        fixed(text, &judged[0]),
+        apply_fixes(text, &analyzed[0]),
         (text.to_owned(), 0),
         "the server would refuse it"
     );
 }
 
 #[test]
-fn words_that_are_no_names_to_the_parser_are_names_to_the_server() {
+fn accepts_unreserved_keywords_as_identifiers() {
     let sql = "CREATE TABLE filters (id int PRIMARY KEY, exclude boolean, \"current\" int);
         UPDATE versions SET state = 'old' WHERE id = 1 AND current;
         CREATE TABLE rates (id int, period tstzrange, PRIMARY KEY (id, period WITHOUT OVERLAPS));
         ALTER TABLE filters ADD COLUMN check_it int;";
-    let judged = judged(&[("1.sql", sql)], Catalog::default());
-    let unread: Vec<_> = judged[0]
+    let analyzed = analyzed(&[("1.sql", sql)], Catalog::default());
+    let unread: Vec<_> = analyzed[0]
         .statements
         .iter()
-        .filter_map(ddl::report::unread)
+        .filter_map(ddl::report::parse_failure)
         .collect();
     assert!(unread.is_empty(), "{unread:?}");
 }

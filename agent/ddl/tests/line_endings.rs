@@ -1,10 +1,10 @@
 //! A script gives the same result with LF, CRLF and CR line endings.
 
 use ddl::catalog::Catalog;
-use ddl::lint::{JudgedFile, Options, fixed, lint};
+use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint};
 use ddl::report;
 
-fn check(sql: &str) -> Vec<JudgedFile> {
+fn check(sql: &str) -> Vec<AnalyzedFile> {
     let options = Options {
         history: true,
         ..Options::default()
@@ -46,8 +46,8 @@ fn reports_and_fixes_do_not_depend_on_line_endings() {
             let files = check(&variant);
             assert_eq!(report::text(&files), text, "{variant:?}");
             assert_eq!(
-                fixed(&variant, &files[0]).0,
-                fixed(script, &reference[0]).0.replace('\n', ending)
+                apply_fixes(&variant, &files[0]).0,
+                apply_fixes(script, &reference[0]).0.replace('\n', ending)
             );
         }
     }

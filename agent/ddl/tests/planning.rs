@@ -25,16 +25,16 @@ fn options() -> PlanOptions {
 
 fn planned(sql: &str, options: &PlanOptions) -> Result<Vec<Step>, Vec<String>> {
     let files = [("x.sql".to_owned(), sql.to_owned())];
-    plan(&files, &schema(SCHEMA), options).map_err(|refusals| {
-        refusals
+    plan(&files, &schema(SCHEMA), options).map_err(|errors| {
+        errors
             .into_iter()
-            .map(|refusal| format!("{}: {}", refusal.line, refusal.reason))
+            .map(|error| format!("{}: {}", error.line, error.reason))
             .collect()
     })
 }
 
 fn steps(sql: &str) -> Vec<Step> {
-    planned(sql, &options()).unwrap_or_else(|refusals| panic!("{sql}: {refusals:?}"))
+    planned(sql, &options()).unwrap_or_else(|errors| panic!("{sql}: {errors:?}"))
 }
 
 fn classes(sql: &str) -> Vec<&'static str> {
@@ -72,7 +72,7 @@ fn each_statement_has_its_class() {
 }
 
 #[test]
-fn a_safer_form_takes_the_statements_place_unless_it_is_to_stay() {
+fn substitutes_safer_form_unless_as_written() {
     let sql = "SELECT 1;\nCREATE INDEX ON orders (amount);";
     let safer = steps(sql);
     assert!(safer[1].rewritten);
@@ -95,14 +95,14 @@ fn a_safer_form_takes_the_statements_place_unless_it_is_to_stay() {
 }
 
 #[test]
-fn if_not_exists_is_left_out_for_it_takes_an_invalid_index_for_a_good_one() {
+fn removes_if_not_exists_from_concurrent_index() {
     let step = steps("CREATE INDEX CONCURRENTLY IF NOT EXISTS i ON orders (customer)").remove(0);
     assert_eq!(step.sql, ["CREATE INDEX CONCURRENTLY i ON orders (customer)"]);
 }
 
 #[test]
-fn who_waits_without_limit_stops_nobody() {
-    for (sql, patient) in [
+fn only_non_blocking_steps_wait_without_timeout() {
+    for (sql, may_wait) in [
         ("ALTER TABLE orders ADD COLUMN a int", false),
         ("ALTER TABLE orders SET (fillfactor = 90)", true),
         ("DO $$ BEGIN PERFORM 1; END $$", false),
@@ -111,18 +111,18 @@ fn who_waits_without_limit_stops_nobody() {
         ("VACUUM orders", true),
         ("VACUUM FULL orders", false),
     ] {
-        assert_eq!(steps(sql)[0].patient, patient, "{sql}");
+        assert_eq!(steps(sql)[0].may_wait_for_locks, may_wait, "{sql}");
     }
     let check = steps("ALTER TABLE orders ADD CONSTRAINT c CHECK (amount > 0)");
     assert_eq!(
-        check.iter().map(|step| step.patient).collect::<Vec<_>>(),
+        check.iter().map(|step| step.may_wait_for_locks).collect::<Vec<_>>(),
         [false, true],
         "{check:?}"
     );
 }
 
 #[test]
-fn what_undoes_a_step_is_known_before_it_is_begun() {
+fn plans_undo_statements() {
     let all = steps(
         "ALTER TABLE orders ADD COLUMN a int, ADD CONSTRAINT c CHECK (amount > 0) NOT VALID;
          CREATE TABLE n (id int);
@@ -153,7 +153,7 @@ fn what_undoes_a_step_is_known_before_it_is_begun() {
 }
 
 #[test]
-fn a_name_keeps_its_schema_whatever_the_search_path() {
+fn keeps_explicit_schema_regardless_of_search_path() {
     let all = steps(
         "SET search_path = ''; CREATE TABLE public.n (id int); CREATE INDEX ON public.orders (amount);
          CREATE INDEX ON public.orders ((amount + 1)); CREATE INDEX ON public.orders ((amount + 2));
@@ -179,7 +179,7 @@ fn a_name_keeps_its_schema_whatever_the_search_path() {
 }
 
 #[test]
-fn what_may_have_been_there_is_not_dropped_by_an_undo() {
+fn if_not_exists_statements_have_no_undo() {
     for sql in [
         "CREATE TABLE IF NOT EXISTS n (id int)",
         "CREATE SEQUENCE IF NOT EXISTS s",
@@ -190,7 +190,7 @@ fn what_may_have_been_there_is_not_dropped_by_an_undo() {
 }
 
 #[test]
-fn settings_of_the_session_go_with_every_step_behind_them_and_timeouts_are_ours() {
+fn propagates_session_settings_except_timeouts() {
     let all = steps(
         "SET lock_timeout = '5s'; SET search_path = s; SELECT pg_catalog.set_config('work_mem', '1MB', false);
          ALTER TABLE t ADD COLUMN a int; SET LOCAL work_mem = '1GB'; ALTER TABLE t ADD COLUMN b int",
@@ -202,7 +202,7 @@ fn settings_of_the_session_go_with_every_step_behind_them_and_timeouts_are_ours(
 }
 
 #[test]
-fn what_cannot_be_part_of_a_rollout_is_refused_with_its_line() {
+fn rejects_unsupported_statements_with_line_number() {
     for (sql, line, word) in [
         ("SELECT 1;\n\\i other.sql\n", 2, "psql"),
         ("CREATE TABEL x (a int)", 1, "parse"),
@@ -223,17 +223,17 @@ fn what_cannot_be_part_of_a_rollout_is_refused_with_its_line() {
         ("CLUSTER", 1, "specify each table"),
         ("VACUUM FULL orders, customers", 1, "one statement per table"),
     ] {
-        let refusals = planned(sql, &options()).expect_err(sql);
-        assert_eq!(refusals.len(), 1, "{sql}: {refusals:?}");
+        let errors = planned(sql, &options()).expect_err(sql);
+        assert_eq!(errors.len(), 1, "{sql}: {errors:?}");
         assert!(
-            refusals[0].starts_with(&format!("{line}: ")) && refusals[0].contains(word),
-            "{sql}: {refusals:?}"
+            errors[0].starts_with(&format!("{line}: ")) && errors[0].contains(word),
+            "{sql}: {errors:?}"
         );
     }
 }
 
 #[test]
-fn an_update_that_cannot_go_along_a_key_is_refused_before_anything_is_done() {
+fn rejects_update_without_usable_primary_key() {
     for (sql, word) in [
         ("UPDATE plain SET a = 1", "no primary key"),
         ("UPDATE days SET day = day + 1", "changes day"),
@@ -244,10 +244,10 @@ fn an_update_that_cannot_go_along_a_key_is_refused_before_anything_is_done() {
             "no primary key",
         ),
     ] {
-        let refusals = planned(sql, &options()).expect_err(sql);
+        let errors = planned(sql, &options()).expect_err(sql);
         assert!(
-            refusals[0].contains(word) && refusals[0].contains("BEGIN"),
-            "{sql}: {refusals:?}"
+            errors[0].contains(word) && errors[0].contains("BEGIN"),
+            "{sql}: {errors:?}"
         );
     }
     for (sql, expected) in [
@@ -271,7 +271,7 @@ fn an_update_that_cannot_go_along_a_key_is_refused_before_anything_is_done() {
 }
 
 #[test]
-fn only_the_table_itself_is_changed_where_a_script_says_so() {
+fn backfill_preserves_only() {
     let step = steps("UPDATE ONLY orders SET amount = 0").remove(0);
     let Class::Backfill { table, .. } = &step.class else {
         panic!("{step:?}")
@@ -281,7 +281,7 @@ fn only_the_table_itself_is_changed_where_a_script_says_so() {
 
 #[test]
 fn a_file_can_be_one_transaction() {
-    let whole = PlanOptions {
+    let single_transaction = PlanOptions {
         lint: Options {
             pg: 15,
             transaction: true,
@@ -291,7 +291,7 @@ fn a_file_can_be_one_transaction() {
     };
     let all = planned(
         "CREATE TABLE a (x int); CREATE INDEX ON a (x); INSERT INTO a VALUES (1)",
-        &whole,
+        &single_transaction,
     )
     .expect("steps");
     assert_eq!(all.len(), 1);

@@ -2,11 +2,11 @@
 
 use ddl::lint::{Options, lint, schema};
 use ddl::rules::RULES;
-use ddl::verdict::Severity;
+use ddl::analysis::Severity;
 
 #[test]
 fn hazards_are_found_and_harmless_statements_are_not() {
-    let (mut hazards, mut found, mut wrong) = (0, 0, Vec::new());
+    let (mut hazards, mut found, mut failures) = (0, 0, Vec::new());
     for rule in RULES.iter().filter(|rule| !rule.example.is_empty()) {
         let version = if rule.id == "H58" { 13 } else { 18 };
         let options = Options {
@@ -14,11 +14,11 @@ fn hazards_are_found_and_harmless_statements_are_not() {
             ..Options::default()
         };
         let files = [("x.sql".to_owned(), rule.example.to_owned())];
-        let judged = lint(&files, schema(rule.setup), &options);
-        let verdict = &judged[0].statements[0].verdict;
+        let analyzed = lint(&files, schema(rule.setup), &options);
+        let verdict = &analyzed[0].statements[0].verdict;
         for finding in &verdict.findings {
             if !finding.message.contains(". ") {
-                wrong.push(format!(
+                failures.push(format!(
                     "{}: what does it mean for users? {}",
                     finding.rule, finding.message
                 ));
@@ -38,7 +38,7 @@ fn hazards_are_found_and_harmless_statements_are_not() {
                     .any(|finding| finding.rule == rule.id && finding.severity == severity);
                 found += usize::from(hit);
                 if !hit {
-                    wrong.push(format!("{}: {:?}", rule.id, verdict.findings));
+                    failures.push(format!("{}: {:?}", rule.id, verdict.findings));
                 }
             }
             None => {
@@ -47,12 +47,12 @@ fn hazards_are_found_and_harmless_statements_are_not() {
                     .iter()
                     .any(|finding| finding.severity == Severity::Danger);
                 if danger || !verdict.rewrites.is_empty() || !verdict.scans.is_empty() {
-                    wrong.push(format!("{} is harmless: {verdict:?}", rule.id));
+                    failures.push(format!("{} is harmless: {verdict:?}", rule.id));
                 }
             }
         }
     }
     println!("{found} of {hazards} hazards found");
     assert!(hazards > 45, "{hazards}");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

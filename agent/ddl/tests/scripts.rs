@@ -1,14 +1,14 @@
 //! Tests linting whole scripts: transactions, newly created tables, suppressions, fixes and invalid input.
 
 use ddl::catalog::Catalog;
-use ddl::lint::{JudgedFile, Options, fixed, given_schema, lint, schema};
+use ddl::lint::{AnalyzedFile, Options, apply_fixes, load_schema_file, lint, schema};
 use ddl::plan::{PlanOptions, plan};
 use ddl::report;
 use proptest::prelude::*;
 
 const SCHEMA: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b varchar(10)); CREATE TABLE u (id int);";
 
-fn judge(sql: &str) -> JudgedFile {
+fn lint_sql(sql: &str) -> AnalyzedFile {
     lint(
         &[("x.sql".to_owned(), sql.to_owned())],
         schema(SCHEMA),
@@ -18,10 +18,10 @@ fn judge(sql: &str) -> JudgedFile {
 }
 
 fn rules(sql: &str) -> Vec<&'static str> {
-    let mut rules: Vec<&str> = judge(sql)
+    let mut rules: Vec<&str> = lint_sql(sql)
         .statements
         .iter()
-        .flat_map(|judged| &judged.verdict.findings)
+        .flat_map(|analyzed| &analyzed.verdict.findings)
         .map(|finding| finding.rule)
         .filter(|rule| *rule != "H76")
         .collect();
@@ -30,7 +30,7 @@ fn rules(sql: &str) -> Vec<&'static str> {
 }
 
 #[test]
-fn situations() {
+fn scripts_trigger_expected_rules() {
     for (sql, expected) in [
         (
             "CREATE TABLE n (id int); CREATE INDEX ON n (id); ALTER TABLE n ADD CHECK (id > 0);",
@@ -155,18 +155,18 @@ fn situations() {
 }
 
 /// Counts the findings of `rule` for a script, given the schema `setup`.
-fn said(setup: &str, sql: &str, rule: &str) -> usize {
+fn count_findings(setup: &str, sql: &str, rule: &str) -> usize {
     let files = [("x.sql".to_owned(), sql.to_owned())];
-    let judged = lint(&files, schema(setup), &Options::default());
-    let findings = judged[0]
+    let analyzed = lint(&files, schema(setup), &Options::default());
+    let findings = analyzed[0]
         .statements
         .iter()
-        .flat_map(|judged| &judged.verdict.findings);
+        .flat_map(|analyzed| &analyzed.verdict.findings);
     findings.filter(|finding| finding.rule == rule).count()
 }
 
 #[test]
-fn what_only_company_or_a_catalogue_shows_is_said_once_and_only_then() {
+fn context_dependent_rules_fire_once_and_only_in_context() {
     let published = "CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION u FOR TABLE t;";
     let parent = "CREATE TABLE p (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, a int);";
     let indexed = "CREATE TABLE t (id int PRIMARY KEY, a int); CREATE INDEX i ON t (a);";
@@ -209,14 +209,14 @@ fn what_only_company_or_a_catalogue_shows_is_said_once_and_only_then() {
         // Only a running server reveals a vacuum, so the plan reports it and the linter never does.
         ("H81", SCHEMA, "ALTER TABLE t ALTER a TYPE bigint;", 0),
     ] {
-        assert_eq!(said(setup, sql, rule), expected, "{rule}: {sql}");
+        assert_eq!(count_findings(setup, sql, rule), expected, "{rule}: {sql}");
     }
 }
 
 #[test]
-fn what_cannot_be_read_is_said_with_its_line() {
-    let file = judge("SELECT 1;\nSELEC 2;\n\\i other.sql\nSELECT 'never ends;\nDROP TABLE t;");
-    let unread: Vec<(usize, &str)> = file.statements.iter().filter_map(report::unread).collect();
+fn reports_unparsable_statements_with_line_number() {
+    let file = lint_sql("SELECT 1;\nSELEC 2;\n\\i other.sql\nSELECT 'never ends;\nDROP TABLE t;");
+    let unread: Vec<(usize, &str)> = file.statements.iter().filter_map(report::parse_failure).collect();
     assert_eq!(
         unread.iter().map(|(line, _)| *line).collect::<Vec<_>>(),
         [2, 4],
@@ -227,7 +227,7 @@ fn what_cannot_be_read_is_said_with_its_line() {
 #[test]
 fn a_fix_replaces_the_statement_and_nothing_else() {
     let text = "-- kept\nCREATE INDEX i ON t (a); -- kept too\nSELECT 1;\n";
-    let (new, count) = fixed(text, &judge(text));
+    let (new, count) = apply_fixes(text, &lint_sql(text));
     assert_eq!(count, 1);
     assert_eq!(
         new,
@@ -239,7 +239,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     /// Random sequences of SQL fragments must never cause a panic.
     #[test]
-    fn mangled_sql_gets_an_answer(words in proptest::collection::vec(prop_oneof![
+    fn mangled_sql_does_not_panic(words in proptest::collection::vec(prop_oneof![
         Just("ALTER TABLE t".to_owned()), Just("ADD COLUMN".to_owned()), Just("c int".to_owned()), Just("(".to_owned()),
         Just(")".to_owned()), Just("'".to_owned()), Just("$$".to_owned()), Just("\"".to_owned()), Just(";".to_owned()),
         Just(",".to_owned()), Just("CREATE INDEX".to_owned()), Just("ON t".to_owned()), Just("/*".to_owned()),
@@ -250,28 +250,28 @@ proptest! {
         let text = words.join(join);
         let files = lint(&[("x.sql".to_owned(), text.clone())], Catalog::default(), &Options::default());
         let _ = (report::text(&files), report::json(&files), report::sarif(&files), report::github(&files));
-        let _ = fixed(&text, &files[0]);
+        let _ = apply_fixes(&text, &files[0]);
     }
 }
 
 #[test]
-fn what_the_server_refuses_beside_a_default_partition_is_said_before() {
+fn reports_concurrent_detach_with_default_partition() {
     let dump = "CREATE TABLE p (id int) PARTITION BY RANGE (id); CREATE TABLE d PARTITION OF p DEFAULT;
                 CREATE TABLE c PARTITION OF p FOR VALUES FROM (0) TO (10);";
     assert_eq!(
-        said(dump, "ALTER TABLE p DETACH PARTITION c CONCURRENTLY;", "H58"),
+        count_findings(dump, "ALTER TABLE p DETACH PARTITION c CONCURRENTLY;", "H58"),
         1
     );
-    let alone = dump.replace("CREATE TABLE d PARTITION OF p DEFAULT;", "");
+    let without_default = dump.replace("CREATE TABLE d PARTITION OF p DEFAULT;", "");
     assert_eq!(
-        said(&alone, "ALTER TABLE p DETACH PARTITION c CONCURRENTLY;", "H58"),
+        count_findings(&without_default, "ALTER TABLE p DETACH PARTITION c CONCURRENTLY;", "H58"),
         0
     );
 }
 
 /// A CHECK that is weaker than the bound does not avoid the scan, so the linter must report it.
 #[test]
-fn a_check_that_does_not_prove_the_bound_is_not_taken_for_one() {
+fn reports_attach_when_check_does_not_imply_bound() {
     for (check, safe) in [
         ("id > 0", false),
         ("id IS NOT NULL AND id >= 0 AND id < 10", true),
@@ -280,15 +280,15 @@ fn a_check_that_does_not_prove_the_bound_is_not_taken_for_one() {
             "CREATE TABLE p (id int) PARTITION BY RANGE (id); CREATE TABLE c (id int, CONSTRAINT near CHECK ({check}));"
         );
         let sql = "ALTER TABLE p ATTACH PARTITION c FOR VALUES FROM (0) TO (10);".to_owned();
-        let judged = lint(&[("x.sql".to_owned(), sql)], schema(&dump), &Options::default()).remove(0);
-        let verdict = &judged.statements[0].verdict;
+        let analyzed = lint(&[("x.sql".to_owned(), sql)], schema(&dump), &Options::default()).remove(0);
+        let verdict = &analyzed.statements[0].verdict;
         let found = verdict.findings.iter().any(|finding| finding.rule == "H56");
         assert_eq!(found, !safe, "{check}: {verdict:?}");
     }
 }
 
 #[test]
-fn what_is_no_schema_is_refused_and_a_part_of_one_is_not_taken_for_all() {
+fn rejects_non_schemas_and_marks_partial_dumps_incomplete() {
     for (dump, complete) in [
         ("this is no schema", None),
         ("SELECT 1;", None),
@@ -301,13 +301,13 @@ fn what_is_no_schema_is_refused_and_a_part_of_one_is_not_taken_for_all() {
         ("CREATE TABLE t (id int); ALTER TABLE u ADD c int;", Some(false)),
         ("CREATE TABLE t (id int); CREATE TABEL u;", Some(false)),
     ] {
-        let given = given_schema(dump).ok().map(|(catalog, _)| catalog.complete);
+        let given = load_schema_file(dump).ok().map(|(catalog, _)| catalog.complete);
         assert_eq!(given, complete, "{dump}");
     }
 }
 
 #[test]
-fn a_rollout_has_no_step_that_takes_the_migration_back() {
+fn plan_skips_down_migration() {
     let script = "-- +goose Up\nCREATE INDEX i ON t (a);\n-- +goose Down\nDROP INDEX i;\nDROP TABLE t;\n";
     let files = [("1.sql".to_owned(), script.to_owned())];
     let steps = plan(&files, &schema(SCHEMA), &PlanOptions::default()).expect("a plan");

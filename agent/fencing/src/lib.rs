@@ -19,5 +19,5 @@ mod settings;
 pub mod stonith;
 pub mod watchdog;
 
-pub use fencer::{CleanEnd, Ended, Fenced, Fencer, Hold, Kill};
+pub use fencer::{CleanShutdown, KillOutcome, FenceOutcome, Fencer, ServerControl, Kill};
 pub use settings::{FenceDevice, FenceMethod, FencePolicy, HttpCall, is_secret, load_ca_file};

@@ -76,13 +76,13 @@ pub struct HttpCall {
 impl fmt::Debug for FenceDevice {
     /// Omits options and headers, which contain secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match &self.method {
+        let target = match &self.method {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
                 program.display().to_string()
             }
             FenceMethod::Http(call) => agent_core::redact::text(&call.url),
         };
-        write!(f, "FenceDevice({} by {what})", self.node)
+        write!(f, "FenceDevice({} by {target})", self.node)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tries hosts, addresses and encryption methods in libpq's order.
 
 use crate::connection::explain_eof;
-use crate::conninfo::{Host, Place};
+use crate::conninfo::{Host, HostLocation};
 use crate::tls::Handshake;
 use crate::{ConnectError, Connection, Error, Target, login};
 use bytes::BytesMut;
@@ -48,21 +48,21 @@ impl Target {
     pub async fn connect(&self) -> Result<Connection, ConnectError> {
         let rounds = match self.get("target_session_attrs").unwrap_or("any") {
             "prefer-standby" => vec!["standby", "any"],
-            wanted => vec![wanted],
+            required => vec![required],
         };
         let hosts = self.balanced(self.hosts.clone());
         let (mut last, mut log) = (no_address(), Vec::new());
-        'rounds: for wanted in rounds {
+        'rounds: for required in rounds {
             log.clear();
             for host in &hosts {
-                last = match self.try_host(host, Goal::Session(wanted)).await {
+                last = match self.try_host(host, Goal::Session(required)).await {
                     Ok(connection) => return Ok(connection),
                     Err(error) => error,
                 };
-                log.push(match &host.place {
-                    Place::Address(address) => format!("{address}:{}: {last}", host.port),
-                    Place::Socket(_) if host.name.starts_with('@') => format!("{}: {last}", host.name),
-                    Place::Socket(directory) => {
+                log.push(match &host.location {
+                    HostLocation::Address(address) => format!("{address}:{}: {last}", host.port),
+                    HostLocation::Socket(_) if host.name.starts_with('@') => format!("{}: {last}", host.name),
+                    HostLocation::Socket(directory) => {
                         format!("{}: {last}", socket_path(directory, host.port).display())
                     }
                 });
@@ -109,7 +109,7 @@ impl Target {
                 .await
             {
                 Err(error @ Error::Unreachable(_)) => last = error,
-                decided => return decided,
+                result => return result,
             }
         }
         Err(last)
@@ -131,7 +131,7 @@ impl Target {
                 self.start(connection, Handshake::default(), host, goal).await?
             }
         };
-        let Goal::Session(wanted) = goal else {
+        let Goal::Session(required) = goal else {
             return Ok(connection);
         };
         loop {
@@ -141,7 +141,7 @@ impl Target {
                 other => return Err(Error::unexpected(other)),
             }
         }
-        if let Some(why) = role_mismatch(&mut connection, wanted).await? {
+        if let Some(why) = role_mismatch(&mut connection, required).await? {
             connection.close().await;
             return Err(Error::WrongRole(why));
         }
@@ -161,7 +161,7 @@ impl Target {
         let may_retry = mode == "allow" || (mode == "prefer" && encrypted);
         let first = match self.start_tcp(stream, encrypted, host, goal).await {
             Err(error @ (Error::Tls(_) | Error::Server(_))) if may_retry && !error.is_not_ready() => error,
-            decided => return decided,
+            result => return result,
         };
         if let Error::Tls(why) = &first {
             (self.warn)(&format!(
@@ -178,7 +178,7 @@ impl Target {
             Err(second) if first.sqlstate().is_some() && second.sqlstate() == Some(NOT_AUTHORIZED) => {
                 Err(first)
             }
-            decided => decided,
+            result => result,
         }
     }
 
@@ -267,13 +267,13 @@ impl Target {
 
     async fn open_socket(&self, path: &Path) -> Result<UnixStream, Error> {
         let stream = UnixStream::connect(path).await.map_err(Error::Unreachable)?;
-        if let Some(wanted) = self.get("requirepeer") {
+        if let Some(required) = self.get("requirepeer") {
             let peer = Uid::from_raw(stream.peer_cred()?.uid());
             let known = User::from_uid(peer).ok().flatten();
             let name = known.map_or_else(|| peer.to_string(), |user| user.name);
-            if name != wanted {
+            if name != required {
                 return Err(Error::Authentication(format!(
-                    "requirepeer specifies \"{wanted}\", but actual peer user name is \"{name}\""
+                    "requirepeer specifies \"{required}\", but actual peer user name is \"{name}\""
                 )));
             }
         }
@@ -286,9 +286,9 @@ fn no_address() -> Error {
 }
 
 async fn addresses(host: &Host) -> Result<Vec<Address>, Error> {
-    match &host.place {
-        Place::Socket(directory) => Ok(vec![Address::Socket(socket_path(directory, host.port))]),
-        Place::Address(name) => {
+    match &host.location {
+        HostLocation::Socket(directory) => Ok(vec![Address::Socket(socket_path(directory, host.port))]),
+        HostLocation::Address(name) => {
             let found = tokio::net::lookup_host((name.clone(), host.port)).await;
             Ok(found.map_err(Error::Unreachable)?.map(Address::Tcp).collect())
         }
@@ -306,10 +306,10 @@ fn socket_path(directory: &Path, port: u16) -> PathBuf {
 
 /// Returns why the session does not match `target_session_attrs`, if it does not. PostgreSQL 14 and later report both
 /// settings at login.
-async fn role_mismatch(connection: &mut Connection, wanted: &str) -> Result<Option<&'static str>, Error> {
+async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Option<&'static str>, Error> {
     let standby = connection.reported("in_hot_standby");
     let read_only = connection.reported("default_transaction_read_only");
-    let restricted = match (wanted, standby, read_only) {
+    let restricted = match (required, standby, read_only) {
         ("any", ..) => return Ok(None),
         ("primary" | "standby", Some(standby), _) => standby,
         ("primary" | "standby", None, _) => {
@@ -318,7 +318,7 @@ async fn role_mismatch(connection: &mut Connection, wanted: &str) -> Result<Opti
         (_, Some(standby), Some(read_only)) => standby || read_only,
         _ => connection.value("SHOW transaction_read_only").await? == "on",
     };
-    Ok(match (wanted, restricted) {
+    Ok(match (required, restricted) {
         ("read-write", true) => Some("session is read-only"),
         ("read-only", false) => Some("session is not read-only"),
         ("primary", true) => Some("server is in hot standby mode"),

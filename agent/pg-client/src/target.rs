@@ -1,6 +1,6 @@
 //! Where and how to log in.
 
-use crate::conninfo::{self, ConninfoError, Environment, Host, Options, Place, keyword};
+use crate::conninfo::{self, ConninfoError, Environment, Host, Options, HostLocation, keyword};
 use crate::tls::{Tls, TlsOptions};
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
@@ -26,8 +26,8 @@ pub struct Target {
 impl Target {
     /// One server over TCP, with `sslmode=prefer` and a pinned `search_path`.
     pub fn tcp(host: &str, port: u16, user: &str) -> Target {
-        let (name, place) = (host.to_owned(), Place::Address(host.to_owned()));
-        Target::new(vec![Host { name, place, port }]).with("user", user)
+        let (name, place) = (host.to_owned(), HostLocation::Address(host.to_owned()));
+        Target::new(vec![Host { name, location: place, port }]).with("user", user)
     }
 
     /// One server over its Unix-domain socket, with a pinned `search_path`.
@@ -35,9 +35,9 @@ impl Target {
         let directory = directory.as_ref();
         let (name, place) = (
             directory.display().to_string(),
-            Place::Socket(directory.to_owned()),
+            HostLocation::Socket(directory.to_owned()),
         );
-        Target::new(vec![Host { name, place, port }]).with("user", user)
+        Target::new(vec![Host { name, location: place, port }]).with("user", user)
     }
 
     fn new(hosts: Vec<Host>) -> Target {
@@ -56,7 +56,7 @@ impl Target {
     /// # Errors
     /// If libpq would reject the options, or one of them demands an unsupported feature.
     pub fn resolve(given: &Options, environment: &Environment) -> Result<Target, ConninfoError> {
-        let options = conninfo::in_force(given, environment)?;
+        let options = conninfo::effective_options(given, environment)?;
         conninfo::check(&options)?;
         let mut target = Target::new(conninfo::hosts(&options)?);
         target.home = environment.home();

@@ -10,44 +10,44 @@ fn resolve(string: &str) -> Result<Target, ConninfoError> {
     Target::resolve(&Options::parse(string)?, &Environment::isolated())
 }
 
-type Asked = Arc<Mutex<Vec<&'static str>>>;
+type ContactLog = Arc<Mutex<Vec<&'static str>>>;
 
 /// Starts a server that rejects every client with SQLSTATE `code`, and records its name on each connection.
-async fn server(name: &'static str, code: &str, asked: &Asked) -> u16 {
+async fn rejecting_server(name: &'static str, code: &str, contacted: &ContactLog) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let port = listener.local_addr().expect("bound").port();
     let fields = format!("SFATAL\0C{code}\0Mit is {name}\0\0");
     let length = u32::try_from(fields.len() + 4).expect("short");
-    let said = [b"E", &length.to_be_bytes()[..], fields.as_bytes()].concat();
-    let asked = Arc::clone(asked);
+    let response = [b"E", &length.to_be_bytes()[..], fields.as_bytes()].concat();
+    let contacted = Arc::clone(contacted);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            asked.lock().expect("no panic").push(name);
+            contacted.lock().expect("no panic").push(name);
             let _ = stream.read(&mut [0; 500]).await;
-            let _ = stream.write_all(&said).await;
+            let _ = stream.write_all(&response).await;
         }
     });
     port
 }
 
 /// Returns a port without a listener.
-async fn nobody() -> u16 {
+async fn closed_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     listener.local_addr().expect("bound").port()
 }
 
 #[tokio::test]
-async fn the_next_host_is_asked_unless_a_server_has_refused() {
-    let asked = Asked::default();
-    let starting = server("starting", "57P03", &asked).await;
-    let strict = server("strict", "28P01", &asked).await;
-    let last = server("last", "57P03", &asked).await;
-    let ports = format!("{},{starting},{strict},{last}", nobody().await);
+async fn tries_next_host_unless_login_is_rejected() {
+    let contacted = ContactLog::default();
+    let starting = rejecting_server("starting", "57P03", &contacted).await;
+    let strict = rejecting_server("strict", "28P01", &contacted).await;
+    let last = rejecting_server("last", "57P03", &contacted).await;
+    let ports = format!("{},{starting},{strict},{last}", closed_port().await);
     let string =
         format!("host=127.0.0.1,127.0.0.1,127.0.0.1,127.0.0.1 port={ports} user=ann sslmode=disable");
     let server = resolve(&string).expect("valid");
     let refused = server.connect().await.map(drop).expect_err("refused").to_string();
-    assert_eq!(*asked.lock().expect("no panic"), ["starting", "strict"]);
+    assert_eq!(*contacted.lock().expect("no panic"), ["starting", "strict"]);
     assert!(
         refused.contains("it is strict") && refused.contains("it is starting"),
         "{refused}"
@@ -55,7 +55,7 @@ async fn the_next_host_is_asked_unless_a_server_has_refused() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_done_here_is_refused_and_not_ignored() {
+async fn rejects_unsupported_options() {
     for (string, word) in [
         ("gssencmode=require", "gssencmode"),
         ("min_protocol_version=3.2", "min_protocol_version"),
@@ -73,13 +73,13 @@ async fn what_cannot_be_done_here_is_refused_and_not_ignored() {
 }
 
 #[tokio::test]
-async fn a_socket_of_somebody_else_is_refused() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let path = folder.path().join(".s.PGSQL.5432");
+async fn requirepeer_rejects_socket_of_other_user() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join(".s.PGSQL.5432");
     let _listener = tokio::net::UnixListener::bind(path).expect("a socket");
     let string = format!(
         "host={} user=ann requirepeer=nobody-of-this-name",
-        folder.path().display()
+        dir.path().display()
     );
     let server = resolve(&string).expect("valid");
     let refused = server.connect().await.map(drop).expect_err("refused").to_string();

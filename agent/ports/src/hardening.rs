@@ -18,13 +18,13 @@ pub fn protect_process() {
 /// Makes the allocator return large blocks to the system when they are freed. By default glibc keeps them in per-thread
 /// heaps, and the archive's WAL segments pass through many threads.
 #[allow(unsafe_code)]
-pub fn keep_no_large_blocks() {
+pub fn release_large_allocations() {
     /// One sixteenth of a WAL segment. Smaller blocks are not worth the system calls.
     #[cfg(target_env = "gnu")]
-    const LARGE: libc::c_int = 1 << 20;
+    const MMAP_THRESHOLD: libc::c_int = 1 << 20;
     // SAFETY: the call only sets an allocator parameter, which is safe whatever other threads do.
     #[cfg(target_env = "gnu")]
-    if unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE) } == 0 {
+    if unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD) } == 0 {
         tracing::info!(
             "could not configure the memory allocator; the agent may use more memory than necessary"
         );
@@ -33,8 +33,8 @@ pub fn keep_no_large_blocks() {
 
 /// Gives this thread real-time priority, so that it preempts ordinary threads. Intended for threads that do little work
 /// but have deadlines.
-pub fn run_this_thread_first() {
-    if let Err(error) = schedule(libc::SCHED_FIFO, 1) {
+pub fn set_realtime_priority() {
+    if let Err(error) = set_scheduler(libc::SCHED_FIFO, 1) {
         tracing::info!(%error, "could not set real-time priority for a lease thread");
         // Containers often forbid real-time priority. The lease must still not rank below Raft and the probes.
         raise_thread_priority();
@@ -49,7 +49,7 @@ pub fn raise_thread_priority() {
     thread_local! {
         static RAISED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     }
-    if !RAISED.replace(true) && schedule(libc::SCHED_OTHER, 0).is_ok() {
+    if !RAISED.replace(true) && set_scheduler(libc::SCHED_OTHER, 0).is_ok() {
         // SAFETY: the call takes only integers. On Linux, 0 means the calling thread.
         if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) } != 0 {
             tracing::debug!("could not raise the thread's priority");
@@ -59,31 +59,31 @@ pub fn raise_thread_priority() {
 
 /// Keeps a real-time thread at normal priority until dropped. Used for long waits, which must not starve the processes
 /// being waited for.
-pub struct Turns {
-    first: bool,
+pub struct NormalPriorityGuard {
+    was_realtime: bool,
 }
 
 /// Lowers this thread to normal priority until the returned guard is dropped.
-pub fn take_turns() -> Turns {
+pub fn use_normal_priority() -> NormalPriorityGuard {
     // SAFETY: the call takes and returns only an integer. 0 means the calling thread.
     #[allow(unsafe_code)]
     let policy = unsafe { libc::sched_getscheduler(0) };
-    let first = policy >= 0 && policy & !libc::SCHED_RESET_ON_FORK == libc::SCHED_FIFO;
-    Turns {
-        first: first && schedule(libc::SCHED_OTHER, 0).is_ok(),
+    let was_realtime = policy >= 0 && policy & !libc::SCHED_RESET_ON_FORK == libc::SCHED_FIFO;
+    NormalPriorityGuard {
+        was_realtime: was_realtime && set_scheduler(libc::SCHED_OTHER, 0).is_ok(),
     }
 }
 
-impl Drop for Turns {
+impl Drop for NormalPriorityGuard {
     fn drop(&mut self) {
-        if self.first {
-            run_this_thread_first();
+        if self.was_realtime {
+            set_realtime_priority();
         }
     }
 }
 
 #[allow(unsafe_code)]
-fn schedule(policy: libc::c_int, sched_priority: libc::c_int) -> std::io::Result<()> {
+fn set_scheduler(policy: libc::c_int, sched_priority: libc::c_int) -> std::io::Result<()> {
     let priority = libc::sched_param { sched_priority };
     // SAFETY: the call only reads a plain struct on this stack. 0 means the calling thread.
     match unsafe { libc::sched_setscheduler(0, policy | libc::SCHED_RESET_ON_FORK, &raw const priority) } {

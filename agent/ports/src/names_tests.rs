@@ -1,7 +1,7 @@
 //! Tests of the address cache with a scripted resolver.
 
 use super::*;
-use crate::links::Connector;
+use crate::connections::Connector;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use tonic::codegen::{Service, http::Uri};
 
@@ -10,31 +10,31 @@ type Answer = io::Result<Vec<SocketAddr>>;
 
 /// A resolver whose lookups block until the test supplies their results.
 #[derive(Default)]
-struct Scripted {
+struct ScriptedResolver {
     /// The lookups started so far, in order.
-    asked: Mutex<Vec<(String, Sender<Answer>)>>,
+    lookups: Mutex<Vec<(String, Sender<Answer>)>>,
 }
 
-impl LookUp for Scripted {
-    fn look_up(&self, name: &str) -> Answer {
+impl NameResolver for ScriptedResolver {
+    fn resolve(&self, name: &str) -> Answer {
         let (sender, answer): (_, Receiver<Answer>) = channel();
-        self.asked.lock().expect("not poisoned").push((name.to_owned(), sender));
+        self.lookups.lock().expect("not poisoned").push((name.to_owned(), sender));
         answer
             .recv()
             .unwrap_or_else(|_| Err(io::Error::other("the test is over")))
     }
 }
 
-impl Scripted {
-    fn begun(&self, name: &str) -> usize {
-        let asked = self.asked.lock().expect("not poisoned");
-        asked.iter().filter(|(of, _)| of == name).count()
+impl ScriptedResolver {
+    fn lookup_count(&self, name: &str) -> usize {
+        let lookups = self.lookups.lock().expect("not poisoned");
+        lookups.iter().filter(|(requested, _)| requested == name).count()
     }
 
     /// Completes the `nth` lookup of `name`, counted from 0.
     fn answer(&self, name: &str, nth: usize, answer: Answer) {
-        let asked = self.asked.lock().expect("not poisoned");
-        let found = asked.iter().filter(|(of, _)| of == name).nth(nth);
+        let lookups = self.lookups.lock().expect("not poisoned");
+        let found = lookups.iter().filter(|(requested, _)| requested == name).nth(nth);
         found.expect("it was asked").1.send(answer).expect("it waits");
     }
 }
@@ -43,9 +43,9 @@ fn at(text: &str) -> SocketAddr {
     text.parse().expect("an address")
 }
 
-fn names() -> (Names, Arc<Scripted>) {
-    let scripted = Arc::new(Scripted::default());
-    (Names::new(scripted.clone()), scripted)
+fn names() -> (AddressCache, Arc<ScriptedResolver>) {
+    let scripted = Arc::new(ScriptedResolver::default());
+    (AddressCache::new(scripted.clone()), scripted)
 }
 
 fn wait(what: &str, condition: impl Fn() -> bool) {
@@ -56,47 +56,47 @@ fn wait(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-const NOW: Duration = Duration::ZERO;
-const EVER: Duration = Duration::MAX;
+const REFRESH: Duration = Duration::ZERO;
+const NO_REFRESH: Duration = Duration::MAX;
 
 #[test]
-fn a_numeric_address_needs_nobody() {
+fn numeric_address_needs_no_lookup() {
     let (names, scripted) = names();
-    assert_eq!(names.known("10.0.0.1:7", NOW), [at("10.0.0.1:7")]);
-    assert_eq!(names.known("[::1]:7", NOW), [at("[::1]:7")]);
-    assert!(scripted.asked.lock().expect("not poisoned").is_empty());
+    assert_eq!(names.cached("10.0.0.1:7", REFRESH), [at("10.0.0.1:7")]);
+    assert_eq!(names.cached("[::1]:7", REFRESH), [at("[::1]:7")]);
+    assert!(scripted.lookups.lock().expect("not poisoned").is_empty());
 }
 
 #[test]
-fn a_name_whose_look_up_hangs_holds_no_other_up() {
+fn hung_lookup_does_not_delay_other_names() {
     let (names, scripted) = names();
-    assert_eq!(names.known("dead:7", NOW), []);
-    assert_eq!(names.known("well:7", NOW), []);
+    assert_eq!(names.cached("dead:7", REFRESH), []);
+    assert_eq!(names.cached("well:7", REFRESH), []);
     wait("both are looked up", || {
-        scripted.begun("dead:7") + scripted.begun("well:7") == 2
+        scripted.lookup_count("dead:7") + scripted.lookup_count("well:7") == 2
     });
     scripted.answer("well:7", 0, Ok(vec![at("10.0.0.1:7")]));
     wait("the other is known", || {
-        names.known("well:7", EVER) == [at("10.0.0.1:7")]
+        names.cached("well:7", NO_REFRESH) == [at("10.0.0.1:7")]
     });
-    assert_eq!(names.known("dead:7", NOW), []);
+    assert_eq!(names.cached("dead:7", REFRESH), []);
     assert_eq!(
-        scripted.begun("dead:7"),
+        scripted.lookup_count("dead:7"),
         1,
         "one that has just begun is waited for"
     );
 }
 
 #[test]
-fn an_address_changes_and_a_dead_record_takes_nothing_away() {
+fn follows_address_changes_and_survives_failures() {
     let (names, scripted) = names();
     let next = |nth: usize, answer: Answer| {
         let before = *names.watch().borrow();
-        let _ = names.known("n:7", NOW);
-        wait("it is looked up", || scripted.begun("n:7") == nth + 1);
+        let _ = names.cached("n:7", REFRESH);
+        wait("it is looked up", || scripted.lookup_count("n:7") == nth + 1);
         scripted.answer("n:7", nth, answer);
         wait("it has ended", || *names.watch().borrow() > before);
-        names.known("n:7", EVER)
+        names.cached("n:7", NO_REFRESH)
     };
     assert_eq!(next(0, Ok(vec![at("10.0.0.1:7")])), [at("10.0.0.1:7")]);
     assert_eq!(next(1, Ok(vec![at("10.0.0.2:7")])), [at("10.0.0.2:7")]);
@@ -105,44 +105,44 @@ fn an_address_changes_and_a_dead_record_takes_nothing_away() {
 }
 
 #[test]
-fn what_a_hung_look_up_brings_does_not_replace_what_a_later_one_has_found() {
+fn late_result_does_not_replace_newer_one() {
     let (names, scripted) = names();
-    let _ = names.known("n:7", NOW);
+    let _ = names.cached("n:7", REFRESH);
     wait("another begins when patience is over", || {
-        let _ = names.known("n:7", NOW);
-        scripted.begun("n:7") == 2
+        let _ = names.cached("n:7", REFRESH);
+        scripted.lookup_count("n:7") == 2
     });
     scripted.answer("n:7", 1, Ok(vec![at("10.0.0.2:7")]));
-    wait("it is known", || !names.known("n:7", EVER).is_empty());
+    wait("it is known", || !names.cached("n:7", NO_REFRESH).is_empty());
     let before = *names.watch().borrow();
     scripted.answer("n:7", 0, Ok(vec![at("10.0.0.1:7")]));
     wait("the first has ended", || *names.watch().borrow() > before);
-    assert_eq!(names.known("n:7", EVER), [at("10.0.0.2:7")]);
+    assert_eq!(names.cached("n:7", NO_REFRESH), [at("10.0.0.2:7")]);
 }
 
-fn connector(names: Names) -> Connector {
+fn connector(names: AddressCache) -> Connector {
     Connector {
-        names,
+        dialer: names,
         trust: trust::Trust::default(),
     }
 }
 
 #[tokio::test]
-async fn a_connection_goes_to_the_last_address_while_the_resolver_hangs() {
+async fn connects_to_cached_address_while_resolver_hangs() {
     let (names, scripted) = names();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
         .expect("a port");
     let address = listener.local_addr().expect("bound");
-    let _ = names.known("n:7", NOW);
-    wait("it is looked up", || scripted.begun("n:7") == 1);
+    let _ = names.cached("n:7", REFRESH);
+    wait("it is looked up", || scripted.lookup_count("n:7") == 1);
     // Nothing listens on the first address.
     scripted.answer("n:7", 0, Ok(vec![at("127.0.0.1:1"), address]));
-    wait("it is known", || !names.known("n:7", EVER).is_empty());
+    wait("it is known", || !names.cached("n:7", NO_REFRESH).is_empty());
     {
-        let mut book = names.0.lock();
-        let entry = book.get_mut("n:7").expect("known");
-        let long_ago = Instant::now() - FOR_A_CONNECTION * 3;
+        let mut entries = names.0.lock();
+        let entry = entries.get_mut("n:7").expect("known");
+        let long_ago = Instant::now() - CONNECT_MAX_AGE * 3;
         entry.last = Some((long_ago, long_ago));
     }
     let uri = Uri::from_static("http://n:7");
@@ -154,14 +154,14 @@ async fn a_connection_goes_to_the_last_address_while_the_resolver_hangs() {
         },
         address
     );
-    assert_eq!(scripted.begun("n:7"), 2, "and a newer answer was asked for");
+    assert_eq!(scripted.lookup_count("n:7"), 2, "and a newer answer was asked for");
 }
 
 #[tokio::test]
-async fn the_first_connection_waits_for_its_name_and_a_name_without_an_address_is_told() {
+async fn first_connection_waits_and_reports_lookup_failure() {
     let (names, scripted) = names();
     let calling = tokio::spawn(connector(names).call(Uri::from_static("http://n:7")));
-    while scripted.begun("n:7") == 0 {
+    while scripted.lookup_count("n:7") == 0 {
         tokio::task::yield_now().await;
     }
     scripted.answer("n:7", 0, Err(io::Error::other("no such name")));

@@ -1,15 +1,15 @@
 //! The interfaces between the agent's crates. They are traits, so that none of these crates depends on another.
 
 use agent_core::cluster::{
-    Applied, ClusterState, Command, Member, Membership, OtherSite, Rejected, RestoreTarget, ServerSettings,
+    Applied, ClusterState, Command, Member, Membership, SourceSite, Rejected, RestoreTarget, ServerSettings,
 };
-use agent_core::decide::node::BackupSight;
-use agent_core::handover::RemoteServer;
-use agent_core::health::LogWrites;
+use agent_core::decide::node::RestorableBackup;
+use agent_core::site_handover::RemoteServer;
+use agent_core::health::LogWriteLatency;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_core::reason::Reason;
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use agent_core::view::ClusterView;
 use futures::future::BoxFuture;
 use std::path::{Path, PathBuf};
@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Resolves `host:port` to socket addresses.
-pub trait LookUp: Send + Sync + 'static {
+pub trait NameResolver: Send + Sync + 'static {
     /// Resolves `name`. Runs on a dedicated thread and may block indefinitely.
     ///
     /// # Errors
     ///
     /// Fails if the name does not exist or no name server responds.
-    fn look_up(&self, name: &str) -> std::io::Result<Vec<std::net::SocketAddr>>;
+    fn resolve(&self, name: &str) -> std::io::Result<Vec<std::net::SocketAddr>>;
 }
 
 /// The reason why a proposal failed.
@@ -36,7 +36,7 @@ pub enum ProposeError {
     #[error(
         "could not reach a Raft leader within {} ({detail}); run \"pgctl status\" on each node \
          to check that a majority of the agents are running and connected",
-        Span(*waited)
+        HumanDuration(*waited)
     )]
     NoLeader { waited: Duration, detail: String },
     /// The Raft leader accepted the command, but no reply arrived. The command may or may not have been applied.
@@ -62,7 +62,7 @@ pub trait Consensus: Send + Sync + 'static {
     /// Returns the Raft leader known to this node.
     fn raft_leader(&self) -> Option<NodeId>;
     /// Returns the latency of this node's Raft log writes, or `None` before the first write.
-    fn log_writes(&self) -> Option<LogWrites> {
+    fn log_writes(&self) -> Option<LogWriteLatency> {
         None
     }
     /// Returns whether this node is the Raft leader, has had recent contact with a majority, and has applied all
@@ -107,7 +107,7 @@ pub trait FenceDevices: Send + Sync + 'static {
 }
 
 /// Operations that an operator can request on this agent's PostgreSQL server.
-pub trait ServerHere: Send + Sync + 'static {
+pub trait LocalServerControl: Send + Sync + 'static {
     /// Reloads the server's configuration files.
     ///
     /// # Errors
@@ -128,9 +128,9 @@ pub trait ServerHere: Send + Sync + 'static {
     /// # Errors
     ///
     /// Fails if no server could check the settings.
-    fn refuses(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>>;
+    fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>>;
     /// Probes the servers of another site from every data node that is running. Empty if no node could do so.
-    fn probe_site(&self, site: OtherSite) -> BoxFuture<'_, Vec<RemoteServer>>;
+    fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>>;
 }
 
 /// The driver's view of the cluster, as the API exposes it.
@@ -175,7 +175,7 @@ pub trait BackupSource: Send + Sync + 'static {
     /// Returns the system identifier, and whether the server is shutting down. Reads only the control file.
     fn identity(&self) -> Option<(SystemId, bool)>;
     /// Returns a command that runs a PostgreSQL binary as the server's user, at low priority.
-    fn at_low_priority(&self, program: &str) -> std::process::Command;
+    fn low_priority_command(&self, program: &str) -> std::process::Command;
     /// The superuser that the agent connects as.
     fn superuser(&self) -> &str {
         "postgres"
@@ -189,12 +189,12 @@ pub trait BackupSource: Send + Sync + 'static {
 }
 
 /// Given a tablespace's original location, creates the empty directory for its copy, or returns why that is impossible.
-pub type PlaceTablespace = Box<dyn Fn(&Path) -> Result<PathBuf, String> + Send + Sync>;
+pub type TablespaceDirFactory = Box<dyn Fn(&Path) -> Result<PathBuf, String> + Send + Sync>;
 
 /// The destination of a restore.
-pub struct RestorePlace {
-    pub into: PathBuf,
-    pub place_tablespace: PlaceTablespace,
+pub struct RestoreDestination {
+    pub target_dir: PathBuf,
+    pub create_tablespace_dir: TablespaceDirFactory,
     /// A data directory that was set aside, and the suffix that it was given. Its matching blocks need not be fetched.
     pub previous: Option<(PathBuf, String)>,
 }
@@ -202,13 +202,13 @@ pub struct RestorePlace {
 /// Restores backups from the repositories to this node.
 pub trait Restores: Send + Sync + 'static {
     /// Returns the latest complete backup with this system identifier and major version, if any.
-    fn newest(&self, of: SystemId, major: u32) -> BoxFuture<'_, Result<Option<BackupSight>, String>>;
+    fn newest(&self, system_id: SystemId, major: u32) -> BoxFuture<'_, Result<Option<RestorableBackup>, String>>;
     /// Writes the files of a backup, or resumes an interrupted restore to the same destination.
-    fn restore(&self, of: SystemId, id: String, place: RestorePlace) -> BoxFuture<'_, Result<(), String>>;
+    fn restore(&self, system_id: SystemId, id: String, destination: RestoreDestination) -> BoxFuture<'_, Result<(), String>>;
     /// Plans a recovery to `target`. Fails with the reason if the target is unreachable.
     fn plan(
         &self,
-        of: SystemId,
+        system_id: SystemId,
         major: u32,
         target: RestoreTarget,
     ) -> BoxFuture<'_, Result<PlannedRestore, String>>;
@@ -218,14 +218,14 @@ pub trait Restores: Send + Sync + 'static {
     /// # Errors
     ///
     /// Fails if the plan cannot be decoded.
-    fn recover_by(&self, order: Option<OpenOrder>) -> Result<(), String>;
+    fn set_recovery_plan(&self, recovery_plan: Option<ActiveRecoveryPlan>) -> Result<(), String>;
 }
 
 /// The recovery plan in effect, which determines the WAL that a restored server may fetch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenOrder {
-    /// Same as [`PlannedRestore::order`].
-    pub order: String,
+pub struct ActiveRecoveryPlan {
+    /// Same as [`PlannedRestore::recovery_plan`].
+    pub recovery_plan: String,
     /// The `pg_wal` of the data directory that was set aside. It contains the WAL that was not archived yet.
     pub aside_wal: Option<PathBuf>,
     /// The round of the restore, incremented with each new target.
@@ -239,11 +239,11 @@ pub struct PlannedRestore {
     /// The total size of the backup's files.
     pub bytes: u64,
     /// The WAL that the recovery may fetch and must find, in the repository crate's JSON format.
-    pub order: String,
+    pub recovery_plan: String,
     /// The server's `recovery_target...` settings.
     pub settings: Vec<(String, String)>,
     /// A description of the plan for the user.
-    pub lines: Vec<String>,
+    pub description: Vec<String>,
 }
 
 /// The failure of a rollout's SQL statement.
@@ -297,7 +297,7 @@ pub trait SchemaServer: Send + Sync + 'static {
     fn archive_queue(&self) -> u64;
     /// Returns the free and total bytes of the data or WAL volume, whichever has less free space. Returns `None` if
     /// that is unknown.
-    fn room(&self) -> Option<(u64, u64)>;
+    fn disk_space(&self) -> Option<(u64, u64)>;
 }
 
 /// A temporary server for trial runs. Dropping it stops the server and removes its files.

@@ -60,7 +60,7 @@ pub struct InstanceConfig {
 impl InstanceConfig {
     /// Rejects values that would break a configuration file or a socket, before anything is written.
     pub(crate) fn check(&self) -> Result<(), PgError> {
-        let wrong = |name: &str, why: String| {
+        let invalid = |name: &str, why: String| {
             Err(PgError::Setting {
                 name: name.to_owned(),
                 why,
@@ -72,24 +72,24 @@ impl InstanceConfig {
             ("state_dir", &self.state_dir),
         ] {
             if !path.is_absolute() {
-                return wrong(name, format!("{} is not an absolute path", path.display()));
+                return invalid(name, format!("{} is not an absolute path", path.display()));
             }
             if path.to_str().is_none_or(|text| text.contains(['\n', '\r', ','])) {
-                return wrong(
+                return invalid(
                     name,
                     "the path contains a comma, a line break or invalid UTF-8".to_owned(),
                 );
             }
         }
         if self.data_dir.file_name().is_none() {
-            return wrong(
+            return invalid(
                 "data_dir",
                 "the path must name a directory below the root directory".to_owned(),
             );
         }
         let socket = self.socket_dir.join(format!(".s.PGSQL.{}", self.port));
         if socket.as_os_str().len() > SOCKET_PATH_MAX {
-            return wrong(
+            return invalid(
                 "socket_dir",
                 format!(
                     "socket path \"{}\" is too long (maximum {SOCKET_PATH_MAX} bytes)",
@@ -98,32 +98,32 @@ impl InstanceConfig {
             );
         }
         if self.port == 0 {
-            return wrong("port", "the port must be between 1 and 65535".to_owned());
+            return invalid("port", "the port must be between 1 and 65535".to_owned());
         }
         for (name, value) in &self.parameters {
-            let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.';
-            if name.is_empty() || !name.chars().all(plain) {
-                return wrong(
+            let is_valid_char = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.';
+            if name.is_empty() || !name.chars().all(is_valid_char) {
+                return invalid(
                     name,
                     "a parameter name may contain only letters, digits, underscores and periods".to_owned(),
                 );
             }
             if value.contains(['\n', '\r', '\0']) {
-                return wrong(name, "a parameter's value must be one line".to_owned());
+                return invalid(name, "a parameter's value must be one line".to_owned());
             }
         }
         for line in &self.hba {
             if line.contains(['\n', '\r', '\0']) {
-                return wrong("hba", format!("{line:?} is more than one line"));
+                return invalid("hba", format!("{line:?} is more than one line"));
             }
         }
         Ok(())
     }
 
-    /// Returns the data directory's path with `ending` appended.
-    pub(crate) fn beside(&self, ending: &str) -> PathBuf {
+    /// Returns the data directory's path with `suffix` appended.
+    pub(crate) fn sibling_path(&self, suffix: &str) -> PathBuf {
         let mut name = self.data_dir.file_name().unwrap_or_default().to_owned();
-        name.push(ending);
+        name.push(suffix);
         self.data_dir.with_file_name(name)
     }
 }
@@ -138,7 +138,7 @@ pub struct Credentials {
     pub rewind_user: String,
     pub rewind_password: Secret,
     /// libpq TLS options for connections to a source cluster.
-    pub outside: BTreeMap<String, String>,
+    pub source_tls_options: BTreeMap<String, String>,
 }
 
 impl fmt::Debug for Credentials {
@@ -184,7 +184,7 @@ pub struct ServerConf {
 
 impl ServerConf {
     /// Returns the configuration of a server with no upstream and no synchronous standbys.
-    pub(crate) fn alone() -> ServerConf {
+    pub(crate) fn standalone() -> ServerConf {
         ServerConf {
             upstream: None,
             other_upstreams: Vec::new(),
@@ -239,7 +239,7 @@ pub struct SlotView {
     /// Whether the slot exceeded its budget and was invalidated.
     pub lost: bool,
     /// Whether the slot keeps vacuum from removing rows.
-    pub holds_rows: bool,
+    pub holds_xmin: bool,
 }
 
 /// The result of a rewind.
@@ -255,7 +255,7 @@ pub struct RewindReport {
 
 /// An operator's setting that the agent overrides.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Overridden {
+pub struct OverriddenSetting {
     pub name: String,
     pub user_value: String,
     pub our_value: String,

@@ -1,7 +1,7 @@
 //! The crate's error type. Its messages include a hint for the operator where possible.
 
 use agent_core::pg::{Lsn, TimelineId};
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,10 +11,10 @@ use std::time::Duration;
 pub enum PgError {
     /// No usable PostgreSQL binaries were found.
     #[error(
-        "could not find PostgreSQL binaries (searched {looked}); install the server package or set \
+        "could not find PostgreSQL binaries (searched {searched}); install the server package or set \
          \"bin_dir\" to the directory that contains \"postgres\"; versions 13 to 18 are supported"
     )]
-    NoBinaries { looked: String },
+    NoBinaries { searched: String },
     /// The only binaries are too old or too new.
     #[error("PostgreSQL {major} in \"{bin_dir}\" is not supported; pgctl supports versions 13 to 18")]
     UnsupportedVersion { bin_dir: PathBuf, major: u32 },
@@ -53,14 +53,14 @@ pub enum PgError {
     #[error("could not {action}: {source}; check the process limits and the user that the agent runs as")]
     Process { action: String, source: io::Error },
     /// The server exited during startup.
-    #[error("could not start the server: {said}; see the log in {log}")]
-    StartFailed { said: String, log: PathBuf },
+    #[error("could not start the server: {output}; see the log in {log}")]
+    StartFailed { output: String, log: PathBuf },
     /// The operation needs a running server.
-    #[error("could not {doing}: no server is running on this data directory; start it first")]
-    NotRunning { doing: &'static str },
+    #[error("could not {action}: no server is running on this data directory; start it first")]
+    NotRunning { action: &'static str },
     /// The operation needs a stopped server.
-    #[error("could not {doing}: process {pid} is still using this data directory; stop it first")]
-    StillRunning { doing: &'static str, pid: i32 },
+    #[error("could not {action}: process {pid} is still using this data directory; stop it first")]
+    StillRunning { action: &'static str, pid: i32 },
     /// No session could be opened. `answered` means that the server itself rejected the connection.
     #[error("could not connect to the server at {to}: {why}")]
     Connect { to: String, why: String, answered: bool },
@@ -68,12 +68,12 @@ pub enum PgError {
     #[error("the server at {to} is not accepting connections ({why}); try again when it is ready")]
     NotReady { to: String, why: String },
     /// The server rejected a statement.
-    #[error("could not {doing}: {why}")]
-    Sql { doing: &'static str, why: String },
+    #[error("could not {action}: {why}")]
+    Sql { action: &'static str, why: String },
     /// An operation timed out.
-    #[error("could not {doing} within {}: {why}", span(.after))]
+    #[error("could not {action} within {}: {why}", span(.after))]
     Deadline {
-        doing: &'static str,
+        action: &'static str,
         after: Duration,
         why: String,
     },
@@ -100,11 +100,11 @@ pub enum PgError {
     )]
     NotAcknowledged { why: String },
     /// One of PostgreSQL's programs failed.
-    #[error("{program} failed ({status}): {said}; {advice}; its output is in {log}")]
+    #[error("{program} failed ({status}): {output}; {advice}; its output is in {log}")]
     Program {
         program: &'static str,
         status: String,
-        said: String,
+        output: String,
         advice: &'static str,
         log: PathBuf,
     },
@@ -131,18 +131,18 @@ pub enum PgError {
         free: String,
     },
     /// Another job is using the data directory.
-    #[error("could not {doing}: {job} is in progress on this data directory; wait for it to finish")]
-    Busy { doing: &'static str, job: String },
+    #[error("could not {action}: {job} is in progress on this data directory; wait for it to finish")]
+    Busy { action: &'static str, job: String },
 }
 
 impl PgError {
     /// Returns whether a rewind that failed with this error would fail again, regardless of the network, the source and
     /// its roles. Only then should the node be reinitialized.
     #[must_use]
-    pub fn is_in_the_data(&self) -> bool {
+    pub fn is_caused_by_data(&self) -> bool {
         match self {
             // `rewind` has already reported failures of the source as other errors.
-            PgError::Program { said, .. } => !said.contains("No space left on device"),
+            PgError::Program { output, .. } => !output.contains("No space left on device"),
             PgError::Unrelated { .. } | PgError::ControlFile { .. } => true,
             _ => false,
         }
@@ -165,8 +165,8 @@ impl PgError {
     }
 }
 
-fn span(duration: &Duration) -> Span {
-    Span(*duration)
+fn span(duration: &Duration) -> HumanDuration {
+    HumanDuration(*duration)
 }
 
 fn advice(error: &io::Error, path: &Path) -> String {

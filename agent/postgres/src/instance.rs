@@ -1,18 +1,18 @@
 //! [`Instance`], the handle to one PostgreSQL server, and the state that it keeps between operations.
 
 use crate::configuration::certificates::Certificates;
-use crate::configuration::refused::Refused;
-use crate::configuration::user_settings::Trials;
+use crate::configuration::rejected_settings::RejectedSettings;
+use crate::configuration::user_settings::StartAttempts;
 use crate::data_directory::control_file::{self, ControlData};
 use crate::processes::account::Account;
 use crate::processes::binaries::Binaries;
 use crate::processes::cgroup::Cgroup;
 use crate::processes::postmaster::ServerProcess;
 use crate::processes::proc_table::{Process, find_postmaster};
-use crate::processes::target::KillTarget;
-use crate::replication::logical_slots::Copies;
+use crate::processes::kill_target::KillTarget;
+use crate::replication::logical_slots::LogicalSlotCopies;
 use crate::sql::control::ControlSessions;
-use crate::sql::observe::Memory;
+use crate::sql::observe::ObservationCache;
 use crate::{Credentials, InstanceConfig, PgError, ServerConf, TreeKiller, data_directory::data_dir};
 use agent_core::pg::{ControlFile, TimelineHistory, TimelineId};
 use nix::sys::signal::Signal;
@@ -38,17 +38,17 @@ struct Inner {
     process: Arc<ServerProcess>,
     control: ControlSessions,
     last_conf: Mutex<Option<ServerConf>>,
-    confirmed: Mutex<Option<Confirmed>>,
+    confirmed: Mutex<Option<ConfirmedConf>>,
     job: Mutex<Option<&'static str>>,
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
     histories: Mutex<BTreeMap<TimelineId, TimelineHistory>>,
     /// The highest local timeline when the data diverged. A rewind removes its history file, but another standby may
     /// have followed it.
-    strayed_on: AtomicU32,
-    memory: Memory,
-    refused: Refused,
-    copies: Copies,
-    trials: Trials,
+    diverged_timeline: AtomicU32,
+    memory: ObservationCache,
+    rejected: RejectedSettings,
+    slot_copies: LogicalSlotCopies,
+    start_attempts: StartAttempts,
     last_copy_was_damaged: AtomicBool,
     refused_resumes: AtomicU32,
     old_server: std::sync::OnceLock<crate::OldServer>,
@@ -56,7 +56,7 @@ struct Inner {
 
 /// The configuration that a running server was confirmed to have in effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Confirmed {
+pub(crate) struct ConfirmedConf {
     pub postmaster: i32,
     pub conf: ServerConf,
 }
@@ -96,13 +96,13 @@ impl Instance {
                 last_conf: Mutex::default(),
                 confirmed: Mutex::default(),
                 job: Mutex::default(),
-                trouble: Mutex::default(),
+                last_error: Mutex::default(),
                 histories: Mutex::default(),
-                strayed_on: AtomicU32::default(),
-                memory: Memory::default(),
-                refused: Refused::default(),
-                copies: Copies::default(),
-                trials: Trials::default(),
+                diverged_timeline: AtomicU32::default(),
+                memory: ObservationCache::default(),
+                rejected: RejectedSettings::default(),
+                slot_copies: LogicalSlotCopies::default(),
+                start_attempts: StartAttempts::default(),
                 last_copy_was_damaged: AtomicBool::default(),
                 refused_resumes: AtomicU32::default(),
                 old_server: std::sync::OnceLock::new(),
@@ -112,13 +112,13 @@ impl Instance {
     }
 
     /// Records a diverged timeline. Until this agent exits, its pledges keep later grants above that number.
-    pub(crate) fn remember_strayed(&self, newest: Option<TimelineId>) {
+    pub(crate) fn record_diverged_timeline(&self, newest: Option<TimelineId>) {
         let number = newest.map_or(0, |timeline| timeline.0);
-        self.inner.strayed_on.fetch_max(number, Ordering::Relaxed);
+        self.inner.diverged_timeline.fetch_max(number, Ordering::Relaxed);
     }
 
-    pub(crate) fn strayed_on(&self) -> Option<TimelineId> {
-        let number = self.inner.strayed_on.load(Ordering::Relaxed);
+    pub(crate) fn diverged_timeline(&self) -> Option<TimelineId> {
+        let number = self.inner.diverged_timeline.load(Ordering::Relaxed);
         (number > 0).then_some(TimelineId(number))
     }
 
@@ -179,7 +179,7 @@ impl Instance {
     }
 
     /// Makes this the new server of a major upgrade, which takes its configuration from `old`. Only the first call counts.
-    pub fn succeed(&self, old: crate::OldServer) {
+    pub fn set_old_server(&self, old: crate::OldServer) {
         self.inner.old_server.get_or_init(|| old);
     }
 
@@ -257,24 +257,24 @@ impl Instance {
         &self.inner.control
     }
 
-    pub(crate) fn memory(&self) -> &Memory {
+    pub(crate) fn memory(&self) -> &ObservationCache {
         &self.inner.memory
     }
 
-    pub(crate) fn refused(&self) -> &Refused {
-        &self.inner.refused
+    pub(crate) fn rejected(&self) -> &RejectedSettings {
+        &self.inner.rejected
     }
 
     pub(crate) fn certificates(&self) -> &Certificates {
         &self.inner.certificates
     }
 
-    pub(crate) fn copies(&self) -> &Copies {
-        &self.inner.copies
+    pub(crate) fn slot_copies(&self) -> &LogicalSlotCopies {
+        &self.inner.slot_copies
     }
 
-    pub(crate) fn trials(&self) -> &Trials {
-        &self.inner.trials
+    pub(crate) fn start_attempts(&self) -> &StartAttempts {
+        &self.inner.start_attempts
     }
 
     pub(crate) fn control_data(&self) -> Result<Option<ControlData>, PgError> {
@@ -297,29 +297,29 @@ impl Instance {
         *lock(&self.inner.last_conf) = Some(conf.clone());
     }
 
-    pub(crate) fn confirmed(&self) -> Option<Confirmed> {
+    pub(crate) fn confirmed(&self) -> Option<ConfirmedConf> {
         lock(&self.inner.confirmed).clone()
     }
 
-    pub(crate) fn set_confirmed(&self, confirmed: Option<Confirmed>) {
+    pub(crate) fn set_confirmed(&self, confirmed: Option<ConfirmedConf>) {
         *lock(&self.inner.confirmed) = confirmed;
     }
 
-    pub(crate) fn trouble(&self) -> Option<String> {
-        lock(&self.inner.trouble).clone()
+    pub(crate) fn last_error(&self) -> Option<String> {
+        lock(&self.inner.last_error).clone()
     }
 
     /// Stores the error of a data directory operation for later observations, or clears it on success. Returns
     /// `result`.
-    pub(crate) fn note<T>(&self, result: Result<T, PgError>) -> Result<T, PgError> {
-        *lock(&self.inner.trouble) = result.as_ref().err().map(ToString::to_string);
+    pub(crate) fn record_result<T>(&self, result: Result<T, PgError>) -> Result<T, PgError> {
+        *lock(&self.inner.last_error) = result.as_ref().err().map(ToString::to_string);
         result
     }
 
     /// Returns the history of a timeline. It is cached, because a history file never changes.
     pub(crate) fn history(&self, timeline: TimelineId) -> Result<TimelineHistory, PgError> {
-        if let Some(known) = lock(&self.inner.histories).get(&timeline) {
-            return Ok(known.clone());
+        if let Some(cached) = lock(&self.inner.histories).get(&timeline) {
+            return Ok(cached.clone());
         }
         let history = crate::wal::wal_files::history(&self.inner.config.data_dir, timeline)?;
         lock(&self.inner.histories).insert(timeline, history.clone());
@@ -332,27 +332,27 @@ impl Instance {
     }
 
     /// Claims the data directory for a job, until the claim is dropped. Fails if a server or another job is using it.
-    pub(crate) fn claim(&self, doing: &'static str, job: &'static str) -> Result<Claim, PgError> {
+    pub(crate) fn claim(&self, action: &'static str, job: &'static str) -> Result<DataDirClaim, PgError> {
         if let Some(pid) = self.process().pid() {
-            return Err(PgError::StillRunning { doing, pid });
+            return Err(PgError::StillRunning { action, pid });
         }
-        let running = self.target().refresh_folder().and_then(find_postmaster);
+        let running = self.target().refresh_dir_id().and_then(find_postmaster);
         if let Some(process) = running {
             return Err(PgError::StillRunning {
-                doing,
+                action,
                 pid: process.pid,
             });
         }
-        self.end_remains()?;
+        self.kill_leftover_processes()?;
         let mut current = lock(&self.inner.job);
         if let Some(other) = *current {
             return Err(PgError::Busy {
-                doing,
+                action,
                 job: other.to_owned(),
             });
         }
         *current = Some(job);
-        Ok(Claim {
+        Ok(DataDirClaim {
             instance: self.clone(),
         })
     }
@@ -362,16 +362,16 @@ impl Instance {
         lock(&self.inner.histories).clear();
         self.set_confirmed(None);
         self.target().forget_servers();
-        self.target().refresh_folder();
+        self.target().refresh_dir_id();
     }
 }
 
 /// A job's exclusive claim on the data directory. It is released on drop.
-pub(crate) struct Claim {
+pub(crate) struct DataDirClaim {
     instance: Instance,
 }
 
-impl Drop for Claim {
+impl Drop for DataDirClaim {
     fn drop(&mut self) {
         *lock(&self.instance.inner.job) = None;
     }

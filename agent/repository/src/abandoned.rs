@@ -3,14 +3,14 @@
 //! A time identifies one timeline: the one that the cluster was on. LSNs and transaction IDs are used again after a
 //! fork, so pgctl does not guess which one is meant.
 
-use crate::catalogue::Catalogue;
+use crate::backup_metadata::BackupMetadata;
 use crate::error::Error;
 use crate::inventory::Inventory;
-use crate::plan::{Target, Unplannable, Wish, newest_descendant};
-use crate::timestamp::show_exactly;
+use crate::restore_plan::{RecoveryTarget, PlanError, RestoreRequest, newest_descendant};
+use crate::timestamp::format_micros;
 use crate::wal_name::Segment;
 use crate::wal_scan::{CLOCK_SKEW_MS, find_record};
-use crate::whereabouts::{Read, commit_time, is_reached, locate};
+use crate::target_search::{ReadSegment, commit_time, stops_at_record, locate};
 use agent_core::pg::{Lsn, TimelineId};
 use serde::Serialize;
 use std::fmt;
@@ -50,7 +50,7 @@ impl fmt::Display for TimelineNote {
                 f,
                 "the last archived commit of timeline {timeline} is from {}; any later transactions of that \
                  timeline are not restored, even those before the target",
-                show_exactly(*last_commit_us)
+                format_micros(*last_commit_us)
             ),
         }
     }
@@ -73,7 +73,7 @@ pub enum Ambiguous {
          archived commit of a later timeline. Specify --timeline {timeline} --to-lsn {last} for all archived \
          transactions of timeline {timeline}, or --timeline {current} for the cluster's current history. If the \
          target is recent, run pg_switch_wal() on the primary and retry.",
-        show_exactly(*.last_commit_us)
+        format_micros(*.last_commit_us)
     )]
     AfterEnd {
         timeline: TimelineId,
@@ -92,7 +92,7 @@ struct Branch {
 
 /// Where a target time is, relative to the history that a recovery follows.
 #[derive(Debug, PartialEq, Eq)]
-enum TimeIs {
+enum TimeLocation {
     InHistory(Option<TimelineNote>),
     Abandoned(TimelineId),
     Unknown(TimelineId, Ambiguous),
@@ -117,7 +117,7 @@ impl Inventory {
 
     fn segments_of(&self, branch: Branch) -> Vec<Segment> {
         let numbers = self.segments.get(&branch.timeline).into_iter();
-        let numbers = numbers.flat_map(|numbers| numbers.range(self.number_of(branch.from)..));
+        let numbers = numbers.flat_map(|numbers| numbers.range(self.segment_number(branch.from)..));
         numbers
             .map(|number| Segment::numbered(branch.timeline, *number, self.segment_bytes))
             .collect()
@@ -148,17 +148,17 @@ impl Inventory {
 
 /// Checks that the target is in the history that a recovery would follow by default, or that the operator has chosen.
 pub(crate) async fn check_timeline(
-    read: &Read<'_>,
-    backups: &[Catalogue],
+    read: &ReadSegment<'_>,
+    backups: &[BackupMetadata],
     inventory: &Inventory,
-    wish: &Wish<'_>,
-    tell: &(dyn Fn(&str) + Sync),
-) -> Result<Option<TimelineNote>, Unplannable> {
+    request: &RestoreRequest<'_>,
+    progress: &(dyn Fn(&str) + Sync),
+) -> Result<Option<TimelineNote>, PlanError> {
     let named = backups
         .iter()
-        .find(|entry| Some(entry.id.as_str()) == wish.backup);
+        .find(|backup| Some(backup.id.as_str()) == request.backup);
     let default = named.map(|backup| newest_descendant(inventory, backup));
-    let Some(current) = wish.timeline.or(default).or(inventory.newest_timeline()) else {
+    let Some(current) = request.timeline.or(default).or(inventory.newest_timeline()) else {
         return Ok(None);
     };
     let branches = Branches {
@@ -166,35 +166,35 @@ pub(crate) async fn check_timeline(
         inventory,
         current,
     };
-    let unread = |error: Error| Unplannable::TimelineUnread(error.to_string());
-    match (wish.target, wish.timeline) {
-        (Target::Time(time), None) => match branches.locate_time(*time).await.map_err(unread)? {
-            TimeIs::InHistory(note) => Ok(note),
-            TimeIs::Abandoned(timeline) => Ok(Some(TimelineNote::Abandoned { timeline })),
-            TimeIs::Unknown(_, ambiguous) => Err(ambiguous.into()),
+    let unreadable = |error: Error| PlanError::TimelineUnread(error.to_string());
+    match (request.target, request.timeline) {
+        (RecoveryTarget::Time(time), None) => match branches.locate_time(*time).await.map_err(unreadable)? {
+            TimeLocation::InHistory(note) => Ok(note),
+            TimeLocation::Abandoned(timeline) => Ok(Some(TimelineNote::Abandoned { timeline })),
+            TimeLocation::Unknown(_, ambiguous) => Err(ambiguous.into()),
         },
         // Unreadable WAL of another timeline must not prevent this restore.
-        (Target::Time(time), Some(_)) => Ok(match branches.locate_time(*time).await {
-            Ok(TimeIs::InHistory(note)) => note,
-            Ok(TimeIs::Abandoned(timeline) | TimeIs::Unknown(timeline, _)) => {
+        (RecoveryTarget::Time(time), Some(_)) => Ok(match branches.locate_time(*time).await {
+            Ok(TimeLocation::InHistory(note)) => note,
+            Ok(TimeLocation::Abandoned(timeline) | TimeLocation::Unknown(timeline, _)) => {
                 Some(TimelineNote::Bypassed { timeline })
             }
             Err(_) => None,
         }),
-        (Target::Latest | Target::Immediate, _) | (_, Some(_)) => Ok(None),
+        (RecoveryTarget::Latest | RecoveryTarget::Immediate, _) | (_, Some(_)) => Ok(None),
         (target, None) => {
-            let mut abandoned = branches.containing(target).await.map_err(unread)?;
-            abandoned.retain(|timeline| named.is_none_or(|backup| backup.reaches(inventory, *timeline)));
+            let mut abandoned = branches.containing(target).await.map_err(unreadable)?;
+            abandoned.retain(|timeline| named.is_none_or(|backup| backup.can_reach(inventory, *timeline)));
             // The current timeline will use each LSN and transaction ID too, perhaps in WAL that is not archived yet.
-            if let (Target::Name(_), &[timeline]) = (target, abandoned.as_slice()) {
-                let in_history = Wish {
+            if let (RecoveryTarget::Name(_), &[timeline]) = (target, abandoned.as_slice()) {
+                let in_history = RestoreRequest {
                     target,
                     backup: None,
                     timeline: Some(current),
                 };
-                let found = locate(read, backups, inventory, &in_history, tell)
+                let found = locate(read, backups, inventory, &in_history, progress)
                     .await
-                    .map_err(unread)?;
+                    .map_err(unreadable)?;
                 if found.is_none_or(|found| found.at.is_none()) {
                     return Ok(Some(TimelineNote::Abandoned { timeline }));
                 }
@@ -208,7 +208,7 @@ pub(crate) async fn check_timeline(
 }
 
 struct Branches<'a, 'r> {
-    read: &'a Read<'r>,
+    read: &'a ReadSegment<'r>,
     inventory: &'a Inventory,
     /// The timeline whose history a recovery would follow.
     current: TimelineId,
@@ -264,22 +264,22 @@ impl Branches<'_, '_> {
         Ok(None)
     }
 
-    async fn locate_time(&self, time: i64) -> Result<TimeIs, Error> {
+    async fn locate_time(&self, time: i64) -> Result<TimeLocation, Error> {
         let (inventory, current) = (self.inventory, self.current);
         let Some(timeline) = self
             .timeline_at(time)
             .await?
             .filter(|timeline| *timeline != current)
         else {
-            return Ok(TimeIs::InHistory(None));
+            return Ok(TimeLocation::InHistory(None));
         };
         let own = inventory.own_branch(timeline);
         let fork = inventory.fork_from(timeline, current);
         let mut last = self.last_commit(own).await?;
         if let Some(fork) = fork {
             // The next timeline begins with a copy of the segment with the fork, which may be the only one.
-            let number = inventory.number_of(fork);
-            if let Some((copy, _)) = inventory.copy_of(timeline, number) {
+            let number = inventory.segment_number(fork);
+            if let Some((copy, _)) = inventory.fork_segment_copy(timeline, number) {
                 let segments = vec![Segment::numbered(copy, number, inventory.segment_bytes)];
                 let visit = |at: Lsn, record: &[u8]| {
                     let time = commit_time(record).filter(|_| at < fork)?;
@@ -294,15 +294,15 @@ impl Branches<'_, '_> {
                     timeline,
                     last_commit_us,
                 });
-                return Ok(TimeIs::InHistory(note));
+                return Ok(TimeLocation::InHistory(note));
             }
             let first_lost = self.find(Branch { timeline, from: fork }, |_, record| commit_time(record));
             if first_lost.await?.is_some_and(|first| first > time) {
-                return Ok(TimeIs::InHistory(None));
+                return Ok(TimeLocation::InHistory(None));
             }
         }
         Ok(match last {
-            Some((last, last_commit_us)) if last_commit_us <= time => TimeIs::Unknown(
+            Some((last, last_commit_us)) if last_commit_us <= time => TimeLocation::Unknown(
                 timeline,
                 Ambiguous::AfterEnd {
                     timeline,
@@ -311,22 +311,22 @@ impl Branches<'_, '_> {
                     current,
                 },
             ),
-            _ => TimeIs::Abandoned(timeline),
+            _ => TimeLocation::Abandoned(timeline),
         })
     }
 
     /// The timelines outside the history on which a recovery would find an LSN, a transaction or a restore point.
-    async fn containing(&self, target: &Target) -> Result<Vec<TimelineId>, Error> {
+    async fn containing(&self, target: &RecoveryTarget) -> Result<Vec<TimelineId>, Error> {
         let mut found = Vec::new();
         for mut branch in self.inventory.branches_outside(self.current) {
-            if let Target::Lsn(lsn) = target {
+            if let RecoveryTarget::Lsn(lsn) = target {
                 if *lsn <= branch.from {
                     continue;
                 }
                 branch.from = *lsn;
             }
             let is_target =
-                |at: Lsn, record: &[u8]| is_reached(target, at, record)?.then_some(branch.timeline);
+                |at: Lsn, record: &[u8]| stops_at_record(target, at, record)?.then_some(branch.timeline);
             found.extend(self.find(branch, is_target).await?);
         }
         Ok(found)

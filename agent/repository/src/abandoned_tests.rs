@@ -1,13 +1,13 @@
 //! Plans for targets after two in-place restores and after failovers.
 
 use crate::abandoned::{Ambiguous, TimelineNote};
-use crate::catalogue::tests::entry;
+use crate::backup_metadata::tests::entry;
 use crate::inventory::Inventory;
-use crate::plan::{Plan, Target, Unplannable, Wish};
+use crate::restore_plan::{RestorePlan, RecoveryTarget, PlanError, RestoreRequest};
 use crate::wal_name::Segment;
 use crate::wal_records::tests::{SEGMENT, wal};
-use crate::whereabouts::plan_reading;
-use crate::whereabouts::tests::{commit, restore_point};
+use crate::target_search::plan_reading;
+use crate::target_search::tests::{commit, restore_point};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use futures::FutureExt;
 use std::collections::BTreeMap;
@@ -50,18 +50,18 @@ impl Archive {
 
     async fn plan(
         &self,
-        target: Target,
+        target: RecoveryTarget,
         backup: Option<&str>,
         timeline: Option<u32>,
-    ) -> Result<Plan, Unplannable> {
+    ) -> Result<RestorePlan, PlanError> {
         let read = |segment: Segment| std::future::ready(Ok(self.wal.get(&segment).cloned())).boxed();
-        let wish = Wish {
+        let request = RestoreRequest {
             target: &target,
             backup,
             timeline: timeline.map(TimelineId),
         };
         let backups = [entry("b", 1, BYTES, BYTES + 64, 0)];
-        plan_reading(&read, &backups, &self.inventory, &wish, &|_| ()).await
+        plan_reading(&read, &backups, &self.inventory, &request, &|_| ()).await
     }
 }
 
@@ -88,7 +88,7 @@ async fn a_time_selects_the_timeline_that_the_cluster_was_on() {
     ] {
         for backup in [None, Some("b")] {
             let plan = restored_twice()
-                .plan(Target::Time(us), backup, None)
+                .plan(RecoveryTarget::Time(us), backup, None)
                 .await
                 .unwrap();
             assert_eq!(
@@ -103,13 +103,13 @@ async fn a_time_selects_the_timeline_that_the_cluster_was_on() {
 #[tokio::test]
 async fn a_time_after_the_end_of_abandoned_wal_is_rejected() {
     for (ms, expected) in [(60_000, 1), (150_000, 2)] {
-        let plan = restored_twice().plan(Target::time_ms(ms), None, None).await;
-        let Err(Unplannable::Ambiguous(Ambiguous::AfterEnd { timeline, last, .. })) = plan else {
+        let plan = restored_twice().plan(RecoveryTarget::time_ms(ms), None, None).await;
+        let Err(PlanError::Ambiguous(Ambiguous::AfterEnd { timeline, last, .. })) = plan else {
             panic!("{plan:?}");
         };
         assert_eq!(timeline.0, expected);
         let suggested = restored_twice()
-            .plan(Target::Lsn(last), None, Some(expected))
+            .plan(RecoveryTarget::Lsn(last), None, Some(expected))
             .await;
         assert_eq!(suggested.unwrap().timeline, timeline);
     }
@@ -118,7 +118,7 @@ async fn a_time_after_the_end_of_abandoned_wal_is_rejected() {
 #[tokio::test]
 async fn a_chosen_timeline_is_followed_with_a_warning() {
     let plan = restored_twice()
-        .plan(Target::time_ms(45_000), None, Some(3))
+        .plan(RecoveryTarget::time_ms(45_000), None, Some(3))
         .await
         .unwrap();
     let note = TimelineNote::Bypassed {
@@ -130,7 +130,7 @@ async fn a_chosen_timeline_is_followed_with_a_warning() {
 #[tokio::test]
 async fn a_time_during_a_failover_warns_of_unarchived_commits() {
     let archive = Archive::default().with(1, 1, &[10, 20]).with(2, 3, &[100]);
-    let plan = archive.plan(Target::time_ms(25_000), None, None).await.unwrap();
+    let plan = archive.plan(RecoveryTarget::time_ms(25_000), None, None).await.unwrap();
     let note = TimelineNote::AfterEnd {
         timeline: TimelineId(1),
         last_commit_us: 20_000_000,
@@ -140,12 +140,12 @@ async fn a_time_during_a_failover_warns_of_unarchived_commits() {
 
 #[tokio::test]
 async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
-    let name = |name: &str| Target::Name(name.to_owned());
+    let name = |name: &str| RecoveryTarget::Name(name.to_owned());
     for (target, expected) in [
-        (Target::Lsn(Lsn(3 * BYTES + 100)), vec![2]),
-        (Target::Lsn(Lsn(4 * BYTES + 100)), vec![1, 2]),
-        (Target::Xid(4), vec![1, 2]),
-        (Target::Xid(5), vec![1]),
+        (RecoveryTarget::Lsn(Lsn(3 * BYTES + 100)), vec![2]),
+        (RecoveryTarget::Lsn(Lsn(4 * BYTES + 100)), vec![1, 2]),
+        (RecoveryTarget::Xid(4), vec![1, 2]),
+        (RecoveryTarget::Xid(5), vec![1]),
         (name("in 5"), vec![1]),
     ] {
         for backup in [None, Some("b")] {
@@ -160,9 +160,9 @@ async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
         assert_eq!(chosen.unwrap().timeline.0, expected[0]);
     }
     for (target, timeline, note) in [
-        (Target::Lsn(Lsn(2 * BYTES + 100)), 1, None),
-        (Target::Lsn(Lsn(6 * BYTES + 100)), 3, None),
-        (Target::Xid(6), 3, None),
+        (RecoveryTarget::Lsn(Lsn(2 * BYTES + 100)), 1, None),
+        (RecoveryTarget::Lsn(Lsn(6 * BYTES + 100)), 3, None),
+        (RecoveryTarget::Xid(6), 3, None),
         (name("at 210"), 3, None),
         (name("at 40"), 1, abandoned(1)),
         (name("at 110"), 2, abandoned(2)),

@@ -1,18 +1,18 @@
 //! Writes a base backup. The server's tar archive is split into parts, which are uploaded to all repositories
 //! concurrently, in bounded memory.
 
-use crate::blocks::{BlockMap, Interrupted, MANIFEST, Mode, Splitter};
-use crate::catalogue::{Blocks, Catalogue, hash_of};
+use crate::blocks::{BlockMap, InterruptedBackup, MANIFEST, Mode, Splitter};
+use crate::backup_metadata::{BlockIndexInfo, BackupMetadata, combined_hash};
 use crate::control_file::ControlCheck;
 use crate::envelope::{CONTENT_MAX, Kind, hash};
 use crate::error::Error;
-use crate::layout::Line;
-use crate::over::CONTROL_FILE;
+use crate::layout::IncarnationKey;
+use crate::delta_restore::CONTROL_FILE;
 use crate::repository::Repository;
 use crate::store::WRITE_MAX;
 use crate::tablespaces;
-use crate::tar::{Entry, EntryKind, Visitor, Walker};
-use crate::uploads::{Stores, Uploads, persistently};
+use crate::tar::{Entry, EntryKind, Visitor, TarParser};
+use crate::uploads::{UploadTargets, Uploads, retry_during_outage};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use agent_core::units::Size;
 use futures::future::OptionFuture;
@@ -23,9 +23,9 @@ use std::time::Duration;
 
 /// The metadata of a backup that is known before its first byte is received.
 #[derive(Debug, Clone)]
-pub struct BackupFacts {
+pub struct BackupIdentity {
     pub id: String,
-    pub line: Line,
+    pub incarnation: IncarnationKey,
     pub system_id: SystemId,
     pub node: String,
     pub from_standby: bool,
@@ -47,29 +47,29 @@ pub struct Progress {
 
 /// The stored blocks that a backup builds on.
 #[derive(Debug, Clone, Default)]
-pub struct Reuse {
+pub struct BlockReuse {
     /// The parent with its ancestors, oldest first. They must have block indexes.
-    pub chain: Vec<Catalogue>,
+    pub chain: Vec<BackupMetadata>,
     /// This backup's ID must be that one's.
-    pub interrupted: Option<Interrupted>,
+    pub interrupted: Option<InterruptedBackup>,
     /// The chain is in this server's timeline history, and this backup ends after all of it. A page that another node
     /// stored with the same LSN then differs only in hint bits that are valid here too.
     pub follows_chain: bool,
     /// Whether the server has data checksums.
     pub checksums: Option<bool>,
     /// A directory with free space for 0.3% of the database.
-    pub scratch: PathBuf,
+    pub temp_dir: PathBuf,
 }
 
 /// Receives the server's tar archive and stores it as a backup.
 pub struct BackupWriter {
-    facts: BackupFacts,
-    stores: Stores,
+    identity: BackupIdentity,
+    stores: UploadTargets,
     uploads: Uploads,
-    walker: Walker,
-    readers: Readers,
+    walker: TarParser,
+    visitors: ArchiveVisitors,
     /// `None` if the parent's block indexes are not known, so that this backup's would be incomplete.
-    blocks: Option<Blocks>,
+    blocks: Option<BlockIndexInfo>,
     bytes: u64,
     damaged_pages: bool,
 }
@@ -79,39 +79,39 @@ impl BackupWriter {
     ///
     /// # Errors
     /// Fails if a data key cannot be written.
-    pub async fn begin(repositories: &[Repository], facts: BackupFacts) -> Result<BackupWriter, Error> {
-        BackupWriter::reusing(repositories, facts, Reuse::default()).await
+    pub async fn begin(repositories: &[Repository], identity: BackupIdentity) -> Result<BackupWriter, Error> {
+        BackupWriter::begin_with_reuse(repositories, identity, BlockReuse::default()).await
     }
 
     /// Begins a backup that stores only the blocks that `reuse` does not have.
     ///
     /// # Errors
     /// A data key cannot be written, or a block index cannot be read.
-    pub async fn reusing(
+    pub async fn begin_with_reuse(
         repositories: &[Repository],
-        facts: BackupFacts,
-        reuse: Reuse,
+        identity: BackupIdentity,
+        reuse: BlockReuse,
     ) -> Result<BackupWriter, Error> {
-        let is_indexed = reuse.chain.last().map(|parent| &parent.id) == facts.parent.as_ref()
+        let is_indexed = reuse.chain.last().map(|parent| &parent.id) == identity.parent.as_ref()
             && reuse.chain.iter().all(|entry| entry.blocks.is_some());
         let mode = match (repositories.first(), reuse.chain.last()) {
             (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
                 // pg_checksums rewrites pages without changing their LSNs.
-                let trusts_lsns = |entry: &Catalogue| {
+                let trusts_lsns = |entry: &BackupMetadata| {
                     let checksums = entry.blocks.as_ref().and_then(|blocks| blocks.checksums);
                     reuse.follows_chain
-                        && entry.node != facts.node
+                        && entry.node != identity.node
                         && checksums.is_some()
                         && checksums == reuse.checksums
                 };
                 let (chain, interrupted) = (&reuse.chain, reuse.interrupted.as_ref());
                 let map = BlockMap::load(
                     repository,
-                    &facts.line,
+                    &identity.incarnation,
                     chain,
                     interrupted,
                     trusts_lsns,
-                    &reuse.scratch,
+                    &reuse.temp_dir,
                 );
                 Mode::Changes(map.await?)
             }
@@ -119,7 +119,7 @@ impl BackupWriter {
         };
         let mut encrypting = Vec::new();
         for repository in repositories {
-            encrypting.push(repository.encrypting(&facts.line, &facts.id).await?);
+            encrypting.push(repository.with_new_data_key(&identity.incarnation, &identity.id).await?);
         }
         let (parts, stored_bytes) = reuse
             .interrupted
@@ -127,14 +127,14 @@ impl BackupWriter {
             .unwrap_or_default();
         let splitter = Splitter::new(mode);
         Ok(BackupWriter {
-            stores: Stores {
+            stores: UploadTargets {
                 repositories: Arc::new(encrypting),
-                line: facts.line.clone(),
-                id: facts.id.clone(),
-                outage: Duration::ZERO,
+                incarnation: identity.incarnation.clone(),
+                id: identity.id.clone(),
+                outage_timeout: Duration::ZERO,
             },
-            facts,
-            blocks: is_indexed.then(|| Blocks {
+            identity,
+            blocks: is_indexed.then(|| BlockIndexInfo {
                 files_hash: String::new(),
                 packed: splitter.is_packed(),
                 source_bytes: 0,
@@ -142,10 +142,10 @@ impl BackupWriter {
                 checksums: reuse.checksums,
             }),
             uploads: Uploads::new(parts, stored_bytes),
-            walker: Walker::default(),
-            readers: Readers {
+            walker: TarParser::default(),
+            visitors: ArchiveVisitors {
                 splitter,
-                manifest: ManifestCatcher::default(),
+                manifest: ManifestCollector::default(),
                 control_file: Vec::new(),
             },
             bytes: 0,
@@ -155,7 +155,7 @@ impl BackupWriter {
 
     /// Repeats each write for up to `outage` while an object store is unavailable. The server waits meanwhile.
     pub fn tolerate_outages(&mut self, outage: Duration) {
-        self.stores.outage = outage;
+        self.stores.outage_timeout = outage;
     }
 
     /// Records in the backup metadata that the server has found incorrect page checksums.
@@ -178,17 +178,17 @@ impl BackupWriter {
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.bytes += bytes.len() as u64;
         for piece in bytes.chunks(WRITE_MAX) {
-            let fed = self.walker.feed(piece, &mut self.readers);
-            fed.map_err(|why| self.stores.refused(why))?;
-            self.send().await?;
+            let result = self.walker.feed(piece, &mut self.visitors);
+            result.map_err(|why| self.stores.refused(why))?;
+            self.upload_finished_parts().await?;
         }
         Ok(())
     }
 
-    async fn send(&mut self) -> Result<(), Error> {
-        let splitter = &mut self.readers.splitter;
+    async fn upload_finished_parts(&mut self) -> Result<(), Error> {
+        let splitter = &mut self.visitors.splitter;
         while let Some(cut) = splitter.finished.pop_front() {
-            splitter.spare.extend(self.uploads.send(&self.stores, cut).await?);
+            splitter.spare_buffers.extend(self.uploads.send(&self.stores, cut).await?);
         }
         Ok(())
     }
@@ -196,77 +196,77 @@ impl BackupWriter {
     /// Checks the control file that the archive contained.
     #[must_use]
     pub fn check_control_file(&self) -> ControlCheck {
-        ControlCheck::of(&self.readers.control_file)
+        ControlCheck::of(&self.visitors.control_file)
     }
 
     /// Stores the remaining parts without finishing the backup, so that another attempt can reuse them.
     ///
     /// # Errors
     /// A part could not be written.
-    pub async fn interrupt(mut self) -> Result<Interrupted, Error> {
+    pub async fn interrupt(mut self) -> Result<InterruptedBackup, Error> {
         self.flush().await?;
-        Ok(Interrupted {
-            id: self.facts.id,
+        Ok(InterruptedBackup {
+            id: self.identity.id,
             parts: std::mem::take(&mut self.uploads.parts),
             stored_bytes: self.uploads.stored_bytes,
         })
     }
 
     async fn flush(&mut self) -> Result<(), Error> {
-        self.readers.splitter.cut();
-        self.send().await?;
-        self.readers.splitter.spare.clear();
-        self.uploads.settle(&self.stores).await
+        self.visitors.splitter.finish_part();
+        self.upload_finished_parts().await?;
+        self.visitors.splitter.spare_buffers.clear();
+        self.uploads.wait_for_all(&self.stores).await
     }
 
     /// Waits until the whole archive is durable, then writes the backup metadata. The backup is complete only once its
-    /// WAL is archived too; see [`Catalogue::lacks`].
+    /// WAL is archived too; see [`BackupMetadata::missing_wal`].
     ///
     /// # Errors
     /// Fails if a part or the metadata cannot be written, or the archive is truncated. The parts already written
     /// remain, without metadata.
-    pub async fn finish(mut self, ended_ms: i64) -> Result<Catalogue, Error> {
+    pub async fn finish(mut self, ended_ms: i64) -> Result<BackupMetadata, Error> {
         self.walker.finish().map_err(|why| self.stores.refused(why))?;
         self.flush().await?;
-        let range = self.readers.manifest.range();
+        let range = self.visitors.manifest.range();
         let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
-        let (line, id) = (&self.facts.line, &self.facts.id);
-        let manifest = std::mem::take(&mut self.readers.manifest.manifest);
-        let list = std::mem::take(&mut self.readers.splitter.list);
+        let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
+        let manifest = std::mem::take(&mut self.visitors.manifest.manifest);
+        let list = std::mem::take(&mut self.visitors.splitter.list);
         let list_name = format!("{id}/files");
         let files = OptionFuture::from(
             self.blocks
                 .as_ref()
-                .map(|_| self.stores.put(line.files(id), &list_name, list)),
+                .map(|_| self.stores.put(incarnation.files(id), &list_name, list)),
         );
-        let (manifest, files_hash) = tokio::join!(self.stores.put(line.manifest(id), id, manifest), files);
+        let (manifest, files_hash) = tokio::join!(self.stores.put(incarnation.manifest(id), id, manifest), files);
         manifest?;
         let blocks = self.blocks.clone().zip(files_hash.transpose()?);
         let Progress { bytes, stored_bytes } = self.progress();
         let parts = std::mem::take(&mut self.uploads.parts);
-        let entry = Catalogue {
+        let entry = BackupMetadata {
             id: id.clone(),
-            cluster: line.cluster().to_owned(),
-            incarnation: line.incarnation().to_owned(),
-            system_id: self.facts.system_id,
-            node: self.facts.node.clone(),
-            from_standby: self.facts.from_standby,
-            server_version: self.facts.server_version,
-            segment_bytes: self.facts.segment_bytes,
+            cluster: incarnation.cluster().to_owned(),
+            incarnation: incarnation.incarnation().to_owned(),
+            system_id: self.identity.system_id,
+            node: self.identity.node.clone(),
+            from_standby: self.identity.from_standby,
+            server_version: self.identity.server_version,
+            segment_bytes: self.identity.segment_bytes,
             timeline: range.timeline,
             start: range.start,
             stop: range.stop,
-            begun_ms: self.facts.begun_ms,
+            begun_ms: self.identity.begun_ms,
             ended_ms,
-            hash: hash_of(&parts),
+            hash: combined_hash(&parts),
             parts,
             bytes,
             stored_bytes,
             manifest_hash,
-            parent: self.facts.parent.clone(),
-            tablespaces: self.readers.manifest.tablespaces.all(),
+            parent: self.identity.parent.clone(),
+            tablespaces: self.visitors.manifest.tablespaces.all(),
             damaged_pages: self.damaged_pages,
-            blocks: blocks.map(|(blocks, files_hash)| Blocks {
+            blocks: blocks.map(|(blocks, files_hash)| BlockIndexInfo {
                 files_hash,
                 source_bytes: self.bytes,
                 ..blocks
@@ -275,10 +275,10 @@ impl BackupWriter {
         let json =
             serde_json::to_vec_pretty(&entry).map_err(|error| self.stores.refused(error.to_string()))?;
         for repository in self.stores.repositories.iter() {
-            let key = line.backup(id);
-            let create = || repository.create_own(key.clone(), Kind::Backup, id, json.clone(), hash(&json));
-            persistently(repository, self.stores.outage, create).await?;
-            if let Some(lost) = self.lost_meanwhile(repository, &entry).await? {
+            let key = incarnation.backup(id);
+            let create = || repository.create_unique(key.clone(), Kind::Backup, id, json.clone(), hash(&json));
+            retry_during_outage(repository, self.stores.outage_timeout, create).await?;
+            if let Some(lost) = self.check_concurrent_deletion(repository, &entry).await? {
                 repository.delete(&key).await?;
                 return Err(self.stores.refused(lost));
             }
@@ -289,22 +289,22 @@ impl BackupWriter {
     /// Returns an error message if retention has begun to delete this backup or its parent. Retention creates its
     /// marker before it checks for this backup's metadata, and removes the marker only after the deletion. So at least
     /// one of the two sees the other.
-    async fn lost_meanwhile(
+    async fn check_concurrent_deletion(
         &self,
         repository: &Repository,
-        entry: &Catalogue,
+        entry: &BackupMetadata,
     ) -> Result<Option<String>, Error> {
-        let (line, id) = (&self.facts.line, &self.facts.id);
-        let swept = repository.exists(&line.sweep(id)).await?;
+        let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
+        let is_being_deleted = repository.exists(&incarnation.deletion_marker(id)).await?;
         let first = entry.parts.iter().position(|part| part.exists());
-        if swept || (first.is_some() && !repository.exists(&line.part(id, first.unwrap_or(0))).await?) {
+        if is_being_deleted || (first.is_some() && !repository.exists(&incarnation.part(id, first.unwrap_or(0))).await?) {
             return Ok(Some(
                 "the backup ran for so long that retention deleted it as abandoned".to_owned(),
             ));
         }
-        if let Some(parent) = &self.facts.parent {
-            let swept = repository.exists(&line.sweep(parent)).await?;
-            if swept || !repository.exists(&line.backup(parent)).await? {
+        if let Some(parent) = &self.identity.parent {
+            let is_being_deleted = repository.exists(&incarnation.deletion_marker(parent)).await?;
+            if is_being_deleted || !repository.exists(&incarnation.backup(parent)).await? {
                 return Ok(Some(format!(
                     "parent backup \"{parent}\" was deleted during this incremental backup; take a full \
                      backup"
@@ -316,13 +316,13 @@ impl BackupWriter {
 }
 
 /// Passes the server's archive to both the splitter and the manifest collector.
-struct Readers {
+struct ArchiveVisitors {
     splitter: Splitter,
-    manifest: ManifestCatcher,
+    manifest: ManifestCollector,
     control_file: Vec<u8>,
 }
 
-impl Visitor for Readers {
+impl Visitor for ArchiveVisitors {
     fn begin(&mut self, entry: &Entry) -> Result<(), String> {
         self.manifest.begin(entry)?;
         self.splitter.begin(entry)
@@ -347,17 +347,17 @@ impl Visitor for Readers {
 
 /// Collects the backup manifest and the list of tablespaces from the archive.
 #[derive(Debug, Default)]
-struct ManifestCatcher {
+struct ManifestCollector {
     manifest: Vec<u8>,
-    tablespaces: tablespaces::Seen,
+    tablespaces: tablespaces::TablespaceCollector,
 }
 
-impl Visitor for ManifestCatcher {
+impl Visitor for ManifestCollector {
     fn begin(&mut self, entry: &Entry) -> Result<(), String> {
         match &entry.kind {
-            EntryKind::Link(to) => self.tablespaces.link(&entry.path, to),
-            EntryKind::File | EntryKind::Folder => {
-                self.tablespaces.file(&entry.path, entry.bytes);
+            EntryKind::Link(to) => self.tablespaces.record_link(&entry.path, to),
+            EntryKind::File | EntryKind::Directory => {
+                self.tablespaces.record_file(&entry.path, entry.bytes);
                 Ok(())
             }
         }
@@ -389,7 +389,7 @@ struct WalRange {
     stop: Lsn,
 }
 
-impl ManifestCatcher {
+impl ManifestCollector {
     /// Returns the WAL range that the backup needs according to the manifest, and the manifest's hash.
     fn range(&self) -> Result<(WalRange, String), String> {
         #[derive(Deserialize)]
@@ -430,23 +430,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manifest_says_which_wal_is_needed() {
+    fn reads_wal_range_from_manifest() {
         let text = br#"{ "PostgreSQL-Backup-Manifest-Version": 1, "Files": [],
             "WAL-Ranges": [
               { "Timeline": 2, "Start-LSN": "0/4000000", "End-LSN": "0/5000100" },
               { "Timeline": 1, "Start-LSN": "0/3000028", "End-LSN": "0/4000000" } ],
             "Manifest-Checksum": "x"}"#;
-        let catcher = ManifestCatcher {
+        let collector = ManifestCollector {
             manifest: text.to_vec(),
-            ..ManifestCatcher::default()
+            ..ManifestCollector::default()
         };
-        let (range, _) = catcher.range().expect("is read");
+        let (range, _) = collector.range().expect("is read");
         let expected = WalRange {
             timeline: TimelineId(2),
             start: Lsn(0x300_0028),
             stop: Lsn(0x500_0100),
         };
         assert_eq!(range, expected);
-        assert!(ManifestCatcher::default().range().is_err());
+        assert!(ManifestCollector::default().range().is_err());
     }
 }

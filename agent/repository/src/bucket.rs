@@ -84,8 +84,8 @@ impl fmt::Debug for Azure {
 
 impl S3 {
     pub(crate) fn check(&self) -> Result<(), String> {
-        named("s3.bucket", "a bucket", &self.bucket)?;
-        url("s3.endpoint", self.endpoint.as_deref())?;
+        require_name("s3.bucket", "a bucket", &self.bucket)?;
+        validate_url("s3.endpoint", self.endpoint.as_deref())?;
         if self.access_key_id.is_some() != self.secret_access_key.is_some() {
             return Err("set both s3.access_key_id and s3.secret_access_key, or neither".to_owned());
         }
@@ -95,8 +95,8 @@ impl S3 {
 
 impl Gcs {
     pub(crate) fn check(&self) -> Result<(), String> {
-        named("gcs.bucket", "a bucket", &self.bucket)?;
-        url("gcs.endpoint", self.endpoint.as_deref())?;
+        require_name("gcs.bucket", "a bucket", &self.bucket)?;
+        validate_url("gcs.endpoint", self.endpoint.as_deref())?;
         if self.anonymous && self.service_account_file.is_some() {
             return Err("set at most one of gcs.service_account_file and gcs.anonymous".to_owned());
         }
@@ -106,20 +106,20 @@ impl Gcs {
 
 impl Azure {
     pub(crate) fn check(&self) -> Result<(), String> {
-        named("azure.container", "a container", &self.container)?;
-        named("azure.account", "a storage account", &self.account)?;
-        url("azure.endpoint", self.endpoint.as_deref())
+        require_name("azure.container", "a container", &self.container)?;
+        require_name("azure.account", "a storage account", &self.account)?;
+        validate_url("azure.endpoint", self.endpoint.as_deref())
     }
 }
 
-fn named(key: &str, what: &str, value: &str) -> Result<(), String> {
+fn require_name(key: &str, what: &str, value: &str) -> Result<(), String> {
     if value.is_empty() {
         return Err(format!("{key} must be the name of {what}"));
     }
     Ok(())
 }
 
-fn url(key: &str, value: Option<&str>) -> Result<(), String> {
+fn validate_url(key: &str, value: Option<&str>) -> Result<(), String> {
     let has_scheme = |url: &str| url.starts_with("http://") || url.starts_with("https://");
     if value.is_some_and(|url| !has_scheme(url)) {
         return Err(format!("{key} must begin with https:// or http://"));

@@ -11,8 +11,8 @@ use std::ops::Range;
 
 pub(crate) const KEY_BYTES: usize = 32;
 /// The plaintext size of one chunk.
-const CHUNK: usize = 64 << 10;
-const TAG: usize = 16;
+const CHUNK_BYTES: usize = 64 << 10;
+const TAG_BYTES: usize = 16;
 const SALT_BYTES: usize = 32;
 
 /// An encryption key. Its `Debug` output is redacted.
@@ -58,7 +58,7 @@ impl Secret {
 
     pub(crate) fn unwrap_key(&self, wrapped: &str, name: &str) -> Option<Secret> {
         let mut bytes = from_hex(wrapped)?;
-        if bytes.len() != NONCE_LEN + KEY_BYTES + TAG {
+        if bytes.len() != NONCE_LEN + KEY_BYTES + TAG_BYTES {
             return None;
         }
         let mut text = bytes.split_off(NONCE_LEN);
@@ -69,7 +69,7 @@ impl Secret {
         (*plain).try_into().ok().map(Secret)
     }
 
-    fn of_object(&self, salt: &[u8]) -> Option<LessSafeKey> {
+    fn object_key(&self, salt: &[u8]) -> Option<LessSafeKey> {
         aead(
             blake3::Hasher::new_keyed(&self.0)
                 .update(salt)
@@ -86,18 +86,18 @@ pub(crate) fn salt() -> Option<String> {
 
 /// Returns the encrypted length of `bytes` of plaintext. Empty input becomes one empty chunk.
 pub(crate) fn sealed_length(bytes: usize) -> usize {
-    bytes + TAG * bytes.div_ceil(CHUNK).max(1)
+    bytes + TAG_BYTES * bytes.div_ceil(CHUNK_BYTES).max(1)
 }
 
 /// Encrypts `plain`, with `header` as associated data.
 pub(crate) fn seal(key: &Secret, salt: &str, header: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
-    let key = key.of_object(&from_hex(salt)?)?;
-    let chunks = plain.len().div_ceil(CHUNK).max(1);
+    let key = key.object_key(&from_hex(salt)?)?;
+    let chunks = plain.len().div_ceil(CHUNK_BYTES).max(1);
     let mut sealed = Vec::with_capacity(sealed_length(plain.len()));
     for index in 0..chunks {
-        let start = index * CHUNK;
+        let start = index * CHUNK_BYTES;
         let from = sealed.len();
-        sealed.extend_from_slice(&plain[start..plain.len().min(start + CHUNK)]);
+        sealed.extend_from_slice(&plain[start..plain.len().min(start + CHUNK_BYTES)]);
         let nonce = nonce(index, index + 1 == chunks);
         let tag = key
             .seal_in_place_separate_tag(nonce, Aad::from(header), &mut sealed[from..])
@@ -115,7 +115,7 @@ pub(crate) fn open(key: &Secret, salt: &str, header: &[u8], sealed: &[u8]) -> Op
 
 /// Returns the byte range of the chunks that contain the plaintext range `plain`, in a payload of `stored` bytes.
 pub(crate) fn sealed_range(plain: Range<u64>, stored: u64) -> Range<u64> {
-    let (chunk, sealed) = (CHUNK as u64, (CHUNK + TAG) as u64);
+    let (chunk, sealed) = (CHUNK_BYTES as u64, (CHUNK_BYTES + TAG_BYTES) as u64);
     plain.start / chunk * sealed..(plain.end.div_ceil(chunk) * sealed).min(stored)
 }
 
@@ -128,11 +128,11 @@ pub(crate) fn open_range(
     sealed: &[u8],
     stored: u64,
 ) -> Option<(u64, Vec<u8>)> {
-    let key = key.of_object(&from_hex(salt)?)?;
-    let first = usize::try_from(start).ok()? / (CHUNK + TAG);
-    let count = usize::try_from(stored).ok()?.div_ceil(CHUNK + TAG);
+    let key = key.object_key(&from_hex(salt)?)?;
+    let first = usize::try_from(start).ok()? / (CHUNK_BYTES + TAG_BYTES);
+    let count = usize::try_from(stored).ok()?.div_ceil(CHUNK_BYTES + TAG_BYTES);
     let mut plain = Vec::with_capacity(sealed.len());
-    for (index, chunk) in (first..).zip(sealed.chunks(CHUNK + TAG)) {
+    for (index, chunk) in (first..).zip(sealed.chunks(CHUNK_BYTES + TAG_BYTES)) {
         let from = plain.len();
         plain.extend_from_slice(chunk);
         let nonce = nonce(index, index + 1 == count);
@@ -142,7 +142,7 @@ pub(crate) fn open_range(
             .len();
         plain.truncate(from + length);
     }
-    Some(((first * CHUNK) as u64, plain))
+    Some(((first * CHUNK_BYTES) as u64, plain))
 }
 
 fn nonce(index: usize, last: bool) -> Nonce {
@@ -185,10 +185,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_encrypted_comes_back_and_nothing_else_does() {
+    fn encryption_round_trips_and_detects_tampering() {
         let key = Secret::random().expect("random");
         let salt = salt().expect("random");
-        for length in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK] {
+        for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
             let plain: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
             let sealed = seal(&key, &salt, b"header", &plain).expect("encrypts");
             assert_eq!(sealed.len(), sealed_length(length));
@@ -203,20 +203,20 @@ mod tests {
                 "truncated"
             );
         }
-        let sealed = seal(&key, &salt, b"", &vec![7; 3 * CHUNK]).expect("encrypts");
+        let sealed = seal(&key, &salt, b"", &vec![7; 3 * CHUNK_BYTES]).expect("encrypts");
         assert_eq!(
-            open(&key, &salt, b"", &sealed[..2 * (CHUNK + TAG)]),
+            open(&key, &salt, b"", &sealed[..2 * (CHUNK_BYTES + TAG_BYTES)]),
             None,
             "the last chunk is left out"
         );
-        let mut exchanged = sealed[CHUNK + TAG..2 * (CHUNK + TAG)].to_vec();
-        exchanged.extend_from_slice(&sealed[..CHUNK + TAG]);
-        exchanged.extend_from_slice(&sealed[2 * (CHUNK + TAG)..]);
-        assert_eq!(open(&key, &salt, b"", &exchanged), None, "chunks are exchanged");
+        let mut swapped = sealed[CHUNK_BYTES + TAG_BYTES..2 * (CHUNK_BYTES + TAG_BYTES)].to_vec();
+        swapped.extend_from_slice(&sealed[..CHUNK_BYTES + TAG_BYTES]);
+        swapped.extend_from_slice(&sealed[2 * (CHUNK_BYTES + TAG_BYTES)..]);
+        assert_eq!(open(&key, &salt, b"", &swapped), None, "chunks are exchanged");
     }
 
     #[test]
-    fn a_wrapped_key_opens_with_its_key_and_under_its_name_only() {
+    fn unwrapping_requires_matching_key_and_name() {
         let (ours, theirs) = (Secret([1; 32]), Secret([2; 32]));
         let data = Secret([3; 32]);
         let wrapped = ours.wrap(&data, "wal-1").expect("wraps");

@@ -1,6 +1,6 @@
 //! Builds clients for the HTTP-based object stores: S3, Google Cloud Storage and Azure.
 
-use crate::config::Place;
+use crate::config::StoreLocation;
 use object_store::ObjectStore;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use object_store::prefix::PrefixStore;
 #[cfg(feature = "cloud")]
 use object_store::{ClientOptions, RetryConfig};
 
-/// Builds a client for a cloud store, with `within` as the request timeout. Sends no request.
-pub(crate) fn connect(place: Place<'_>, within: Duration) -> Result<Arc<dyn ObjectStore>, String> {
-    match place {
-        Place::Directory(path) => Err(format!("{} is a directory", path.display())),
+/// Builds a client for a cloud store, with `timeout` as the request timeout. Sends no request.
+pub(crate) fn connect(location: StoreLocation<'_>, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+    match location {
+        StoreLocation::Directory(path) => Err(format!("{} is a directory", path.display())),
         #[cfg(feature = "s3")]
-        Place::S3(s3) => amazon(s3, within),
+        StoreLocation::S3(s3) => s3_client(s3, timeout),
         #[cfg(feature = "gcs")]
-        Place::Gcs(gcs) => google(gcs, within),
+        StoreLocation::Gcs(gcs) => gcs_client(gcs, timeout),
         #[cfg(feature = "azure")]
-        Place::Azure(azure) => microsoft(azure, within),
+        StoreLocation::Azure(azure) => azure_client(azure, timeout),
         #[allow(unreachable_patterns, reason = "each of them can be left out of a build")]
         _ => Err(
             "this build does not support the storage type; rebuild with the \"s3\", \"gcs\" or \"azure\" \
@@ -30,13 +30,13 @@ pub(crate) fn connect(place: Place<'_>, within: Duration) -> Result<Arc<dyn Obje
 }
 
 #[cfg(feature = "s3")]
-fn amazon(s3: &crate::bucket::S3, within: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+fn s3_client(s3: &crate::bucket::S3, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
     let mut builder = object_store::aws::AmazonS3Builder::from_env()
         .with_bucket_name(&s3.bucket)
         // With Object Lock, S3 rejects uploads without a checksum. The request signature needs SHA-256 anyway.
         .with_checksum_algorithm(object_store::aws::Checksum::SHA256)
-        .with_client_options(options(s3.endpoint.as_deref(), within))
-        .with_retry(retry());
+        .with_client_options(client_options(s3.endpoint.as_deref(), timeout))
+        .with_retry(retry_config());
     if let Some(region) = &s3.region {
         builder = builder.with_region(region);
     }
@@ -49,15 +49,15 @@ fn amazon(s3: &crate::bucket::S3, within: Duration) -> Result<Arc<dyn ObjectStor
             .with_secret_access_key(secret.expose());
     }
     let store = builder.build().map_err(|error| error.to_string())?;
-    Ok(below(store, &s3.prefix))
+    Ok(with_prefix(store, &s3.prefix))
 }
 
 #[cfg(feature = "gcs")]
-fn google(gcs: &crate::bucket::Gcs, within: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+fn gcs_client(gcs: &crate::bucket::Gcs, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
     let mut builder = object_store::gcp::GoogleCloudStorageBuilder::from_env()
         .with_bucket_name(&gcs.bucket)
-        .with_client_options(options(gcs.endpoint.as_deref(), within))
-        .with_retry(retry());
+        .with_client_options(client_options(gcs.endpoint.as_deref(), timeout))
+        .with_retry(retry_config());
     if let Some(endpoint) = &gcs.endpoint {
         builder = builder.with_base_url(endpoint);
     }
@@ -70,16 +70,16 @@ fn google(gcs: &crate::bucket::Gcs, within: Duration) -> Result<Arc<dyn ObjectSt
         builder = builder.with_bearer_token("").with_skip_signature(true);
     }
     let store = builder.build().map_err(|error| error.to_string())?;
-    Ok(below(store, &gcs.prefix))
+    Ok(with_prefix(store, &gcs.prefix))
 }
 
 #[cfg(feature = "azure")]
-fn microsoft(azure: &crate::bucket::Azure, within: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+fn azure_client(azure: &crate::bucket::Azure, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
     let mut builder = object_store::azure::MicrosoftAzureBuilder::from_env()
         .with_container_name(&azure.container)
         .with_account(&azure.account)
-        .with_client_options(options(azure.endpoint.as_deref(), within))
-        .with_retry(retry());
+        .with_client_options(client_options(azure.endpoint.as_deref(), timeout))
+        .with_retry(retry_config());
     if let Some(endpoint) = &azure.endpoint {
         builder = builder.with_endpoint(endpoint.clone());
     }
@@ -93,11 +93,11 @@ fn microsoft(azure: &crate::bucket::Azure, within: Duration) -> Result<Arc<dyn O
         builder = builder.with_access_key(key.trim());
     }
     let store = builder.build().map_err(|error| error.to_string())?;
-    Ok(below(store, &azure.prefix))
+    Ok(with_prefix(store, &azure.prefix))
 }
 
 #[cfg(feature = "cloud")]
-fn below<S: ObjectStore>(store: S, prefix: &str) -> Arc<dyn ObjectStore> {
+fn with_prefix<S: ObjectStore>(store: S, prefix: &str) -> Arc<dyn ObjectStore> {
     if prefix.is_empty() {
         Arc::new(store)
     } else {
@@ -106,17 +106,17 @@ fn below<S: ObjectStore>(store: S, prefix: &str) -> Arc<dyn ObjectStore> {
 }
 
 #[cfg(feature = "cloud")]
-fn options(endpoint: Option<&str>, within: Duration) -> ClientOptions {
+fn client_options(endpoint: Option<&str>, timeout: Duration) -> ClientOptions {
     // The HTTP client does not choose a TLS provider. The call fails only if one is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     ClientOptions::new()
         .with_connect_timeout(Duration::from_secs(3))
-        .with_timeout(within)
+        .with_timeout(timeout)
         .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")))
 }
 
 #[cfg(feature = "cloud")]
-fn retry() -> RetryConfig {
+fn retry_config() -> RetryConfig {
     RetryConfig {
         max_retries: 4,
         retry_timeout: Duration::from_secs(40),

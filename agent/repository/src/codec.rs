@@ -9,15 +9,15 @@ use zstd::zstd_safe::CParameter;
 /// The log2 of the window size for fast compression levels. Repetitions in WAL and data pages are close together: for
 /// pgbench WAL, the default of 2 MiB takes a seventh longer and compresses no better. It does help for text with
 /// distant repetitions; see `docs/benchmarks.md`.
-const QUICK_WINDOW_LOG: u32 = 19;
-const QUICK_UP_TO: i32 = 3;
+const FAST_WINDOW_LOG: u32 = 19;
+const MAX_FAST_LEVEL: i32 = 3;
 /// The level whose match tables are reduced to 2^`DEFAULT_TABLE_LOG` entries. With the short window, the default of
 /// 2^17 compresses pgbench WAL no better, and does not fit into a core's cache together with the data.
 const DEFAULT_LEVEL: i32 = 3;
 const DEFAULT_TABLE_LOG: u32 = 15;
 
 /// A backup part is compressed in frames of this size, which can be read independently.
-pub(crate) const FRAME: usize = 128 << 10;
+pub(crate) const FRAME_BYTES: usize = 128 << 10;
 
 thread_local! {
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
@@ -42,14 +42,14 @@ impl Codec {
     pub(crate) fn compress(self, content: &[u8], level: i32) -> std::io::Result<Vec<u8>> {
         match self {
             Codec::None => Ok(content.to_vec()),
-            Codec::Zstd => COMPRESSOR.with_borrow_mut(|kept| {
+            Codec::Zstd => COMPRESSOR.with_borrow_mut(|cached| {
                 // Reuse the compressor: creating one takes as long as compressing a megabyte.
-                let compressor = match kept {
-                    Some((of, compressor)) if *of == level => compressor,
+                let compressor = match cached {
+                    Some((cached_level, compressor)) if *cached_level == level => compressor,
                     other => {
                         let mut compressor = Compressor::new(level)?;
-                        if level <= QUICK_UP_TO {
-                            compressor.set_parameter(CParameter::WindowLog(QUICK_WINDOW_LOG))?;
+                        if level <= MAX_FAST_LEVEL {
+                            compressor.set_parameter(CParameter::WindowLog(FAST_WINDOW_LOG))?;
                         }
                         if level == DEFAULT_LEVEL {
                             compressor.set_parameter(CParameter::HashLog(DEFAULT_TABLE_LOG))?;
@@ -68,13 +68,13 @@ impl Codec {
         }
     }
 
-    /// Like [`Codec::compress`], with the compressed length of each [`FRAME`] if the codec is Zstandard.
+    /// Like [`Codec::compress`], with the compressed length of each [`FRAME_BYTES`] if the codec is Zstandard.
     pub(crate) fn compress_frames(self, content: &[u8], level: i32) -> std::io::Result<(Vec<u8>, Vec<u32>)> {
         if self != Codec::Zstd || content.is_empty() {
             return Ok((self.compress(content, level)?, Vec::new()));
         }
         let (mut payload, mut lengths) = (Vec::with_capacity(content.len()), Vec::new());
-        for frame in content.chunks(FRAME) {
+        for frame in content.chunks(FRAME_BYTES) {
             let compressed = self.compress(frame, level)?;
             lengths.push(u32::try_from(compressed.len()).map_err(std::io::Error::other)?);
             payload.extend(compressed);
@@ -110,9 +110,9 @@ impl Codec {
             Codec::Lz4 => {
                 let mut content = Vec::with_capacity(bytes);
                 // Read one extra byte, to detect oversized content without reading all of it.
-                let most = bytes as u64 + 1;
+                let limit = bytes as u64 + 1;
                 lz4_flex::frame::FrameDecoder::new(payload)
-                    .take(most)
+                    .take(limit)
                     .read_to_end(&mut content)?;
                 content
             }
@@ -132,13 +132,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_compressed_comes_back() {
+    fn compression_round_trips() {
         let content: Vec<u8> = (0..300_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         for codec in [Codec::None, Codec::Zstd, Codec::Lz4] {
             for content in [&content[..], &[]] {
                 let payload = codec.compress(content, 1).expect("compresses");
-                let back = codec.decompress(&payload, content.len()).expect("comes back");
-                assert!(back == content, "{codec:?}");
+                let decompressed = codec.decompress(&payload, content.len()).expect("comes back");
+                assert!(decompressed == content, "{codec:?}");
                 assert!(
                     codec.decompress(&payload, content.len() + 1).is_err(),
                     "{codec:?}"

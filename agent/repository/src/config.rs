@@ -2,7 +2,7 @@
 
 use crate::bucket::{Azure, Gcs, S3};
 use crate::codec::Codec;
-use crate::retention::Policy;
+use crate::retention::RetentionPolicy;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -40,7 +40,7 @@ pub struct RepositoryConfig {
     pub key_command: Vec<String>,
     /// The policy for `pgctl backup expire`. Without one, nothing is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retention: Option<Policy>,
+    pub retention: Option<RetentionPolicy>,
     /// Not a configuration key. In a directory, new files get the owner and mode of the existing ones. `pgctl` sets this
     /// when root runs it, because the agent may have another account or umask.
     #[serde(skip)]
@@ -49,7 +49,7 @@ pub struct RepositoryConfig {
 
 /// The storage location of a repository.
 #[derive(Debug, Clone, Copy)]
-pub enum Place<'a> {
+pub enum StoreLocation<'a> {
     Directory(&'a PathBuf),
     S3(&'a S3),
     Gcs(&'a Gcs),
@@ -84,14 +84,14 @@ impl RepositoryConfig {
     ///
     /// # Errors
     /// Fails unless exactly one of `path`, `s3`, `gcs` and `azure` is set.
-    pub fn place(&self) -> Result<Place<'_>, String> {
-        let given = [
-            self.path.as_ref().map(Place::Directory),
-            self.s3.as_ref().map(Place::S3),
-            self.gcs.as_ref().map(Place::Gcs),
-            self.azure.as_ref().map(Place::Azure),
+    pub fn location(&self) -> Result<StoreLocation<'_>, String> {
+        let configured = [
+            self.path.as_ref().map(StoreLocation::Directory),
+            self.s3.as_ref().map(StoreLocation::S3),
+            self.gcs.as_ref().map(StoreLocation::Gcs),
+            self.azure.as_ref().map(StoreLocation::Azure),
         ];
-        match given.into_iter().flatten().collect::<Vec<_>>().as_slice() {
+        match configured.into_iter().flatten().collect::<Vec<_>>().as_slice() {
             [one] => Ok(*one),
             _ => Err("set exactly one of path, s3, gcs and azure".to_owned()),
         }
@@ -102,22 +102,22 @@ impl RepositoryConfig {
     /// # Errors
     /// Describes the first invalid setting and its allowed values.
     pub fn check(&self) -> Result<(), String> {
-        let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' || c == '-';
-        if !(1..=40).contains(&self.name.len()) || !self.name.chars().all(plain) {
+        let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' || c == '-';
+        if !(1..=40).contains(&self.name.len()) || !self.name.chars().all(is_allowed) {
             return Err(format!(
                 "name = {:?} must be 1 to 40 characters from a-z, 0-9, \"_\" and \"-\"",
                 self.name
             ));
         }
-        match self.place()? {
-            Place::Directory(path) => {
+        match self.location()? {
+            StoreLocation::Directory(path) => {
                 if !path.is_absolute() {
                     return Err(format!("path = {:?} must be an absolute path", path.display()));
                 }
             }
-            Place::S3(s3) => s3.check()?,
-            Place::Gcs(gcs) => gcs.check()?,
-            Place::Azure(azure) => azure.check()?,
+            StoreLocation::S3(s3) => s3.check()?,
+            StoreLocation::Gcs(gcs) => gcs.check()?,
+            StoreLocation::Azure(azure) => azure.check()?,
         }
         if !(1..=19).contains(&self.compression_level) {
             return Err(format!(
@@ -130,7 +130,7 @@ impl RepositoryConfig {
             self.key_variable.is_some(),
             !self.key_command.is_empty(),
         ];
-        if sources.iter().filter(|given| **given).count() > 1 {
+        if sources.iter().filter(|configured| **configured).count() > 1 {
             return Err("set at most one of key_file, key_variable and key_command".to_owned());
         }
         if let Some(retention) = &self.retention {
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_meant_is_refused() {
+    fn rejects_invalid_configuration() {
         let good = RepositoryConfig::directory("main", "/srv/pgctl");
         assert_eq!(good.check(), Ok(()));
         let s3 = S3 {
@@ -177,7 +177,7 @@ mod tests {
             endpoint: None,
         };
         type Change = Box<dyn Fn(&mut RepositoryConfig)>;
-        let wrong: [(&str, Change); 10] = [
+        let invalid: [(&str, Change); 10] = [
             ("anonymous", {
                 Box::new(move |c| {
                     c.path = None;
@@ -225,7 +225,7 @@ mod tests {
                 })
             }),
         ];
-        for (word, change) in wrong {
+        for (word, change) in invalid {
             let mut config = good.clone();
             change(&mut config);
             let error = config.check().expect_err(word);

@@ -12,37 +12,37 @@
 //! An interrupted copy can be repeated, and skips the objects already copied. Data keys, retention markers, quarantined
 //! objects and ownership records are specific to each repository and are not copied.
 
-use crate::catalogue::{Catalogue, readable_backups};
+use crate::backup_metadata::{BackupMetadata, readable_backups};
 use crate::dump::Dump;
 use crate::envelope::Kind;
 use crate::error::Error;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::Listed;
-use crate::take_up::enter;
+use crate::store::ListedObject;
+use crate::finish_backup::publish_metadata;
 use crate::wal_name::Segment;
 use futures::StreamExt;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of objects copied concurrently. Each is held in memory.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 
 /// The result of a copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Copied {
+pub struct CopyReport {
     /// The number of objects copied. Includes parts of unfinished copies that already existed.
     pub objects: u64,
     /// Their stored size in the source repository.
     pub stored_bytes: u64,
     pub backups: Vec<String>,
     pub dumps: Vec<String>,
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<SkippedObject>,
 }
 
 /// An object that was not copied because it is missing or damaged in the source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct LeftOut {
+pub struct SkippedObject {
     pub key: String,
     pub why: String,
 }
@@ -55,69 +55,69 @@ pub struct LeftOut {
 pub async fn copy(
     from: &Repository,
     to: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
     progress: impl FnMut(u64, u64),
-) -> Result<Copied, Error> {
+) -> Result<CopyReport, Error> {
     if from.id() == to.id() {
         return Err(Error::Refused {
             name: format!("cannot copy from \"{}\" to \"{}\"", from.name(), to.name()),
             why: "source and destination are the same repository".to_owned(),
         });
     }
-    let source = from.list(&line.to_string()).await?;
-    has_the_key(from, line, &source).await?;
-    let there: BTreeSet<String> = to
-        .list(&line.to_string())
+    let source = from.list(&incarnation.to_string()).await?;
+    check_source_key(from, incarnation, &source).await?;
+    let existing: BTreeSet<String> = to
+        .list(&incarnation.to_string())
         .await?
         .into_iter()
         .map(|listed| listed.key)
         .collect();
-    let (mut backups, damaged) = readable_backups(from, line).await?;
-    backups.retain(|entry| !there.contains(&line.backup(&entry.id)));
-    let mut copied = Copied::default();
-    copied.left_out.extend(damaged.iter().map(|error| LeftOut {
-        key: line.backups(),
+    let (mut backups, damaged) = readable_backups(from, incarnation).await?;
+    backups.retain(|entry| !existing.contains(&incarnation.backup(&entry.id)));
+    let mut copied = CopyReport::default();
+    copied.left_out.extend(damaged.iter().map(|error| SkippedObject {
+        key: incarnation.backups(),
         why: error.to_string(),
     }));
-    let dumps = dumps_to_copy(from, line, &source, &there, &mut copied).await?;
-    let lacking: Vec<&Listed> = source
+    let dumps = dumps_to_copy(from, incarnation, &source, &existing, &mut copied).await?;
+    let missing: Vec<&ListedObject> = source
         .iter()
-        .filter(|listed| !there.contains(&listed.key))
+        .filter(|listed| !existing.contains(&listed.key))
         .collect();
-    let steps = in_order(line, &lacking, &backups, &dumps);
+    let steps = plan_steps(incarnation, &missing, &backups, &dumps);
     let sizes: BTreeMap<&str, u64> = source
         .iter()
         .map(|listed| (listed.key.as_str(), listed.bytes))
         .collect();
-    let mut copying = Copying {
-        way: Way {
+    let mut copier = Copier {
+        route: CopyRoute {
             from,
             to,
-            there: &there,
+            existing: &existing,
         },
-        line,
-        all: steps
+        incarnation,
+        total_bytes: steps
             .iter()
-            .flat_map(|step| step.keys(line))
+            .flat_map(|step| step.keys(incarnation))
             .map(|key| sizes.get(key.as_str()).unwrap_or(&0))
             .sum(),
         sizes,
         progress,
         copied,
     };
-    copying.run(&steps).await?;
-    Ok(copying.copied)
+    copier.run(&steps).await?;
+    Ok(copier.copied)
 }
 
 /// Fails early if the source's repository key is missing or wrong.
-async fn has_the_key(from: &Repository, line: &Line, source: &[Listed]) -> Result<(), Error> {
-    let folder = format!("{}/", line.keys());
+async fn check_source_key(from: &Repository, incarnation: &IncarnationKey, source: &[ListedObject]) -> Result<(), Error> {
+    let dir = format!("{}/", incarnation.keys());
     let key = source
         .iter()
         .rev()
-        .find_map(|listed| listed.key.strip_prefix(&folder));
+        .find_map(|listed| listed.key.strip_prefix(&dir));
     match key {
-        Some(name) => match from.data_key(&line.key(name), name).await {
+        Some(name) => match from.data_key(&incarnation.key(name), name).await {
             Err(error @ Error::Key { .. }) => Err(error),
             _ => Ok(()),
         },
@@ -127,19 +127,19 @@ async fn has_the_key(from: &Repository, line: &Line, source: &[Listed]) -> Resul
 
 async fn dumps_to_copy(
     from: &Repository,
-    line: &Line,
-    source: &[Listed],
-    there: &BTreeSet<String>,
-    copied: &mut Copied,
+    incarnation: &IncarnationKey,
+    source: &[ListedObject],
+    existing: &BTreeSet<String>,
+    copied: &mut CopyReport,
 ) -> Result<Vec<Dump>, Error> {
-    let folder = format!("{}/", line.dumps());
+    let dir = format!("{}/", incarnation.dumps());
     let mut dumps = Vec::new();
     for listed in source {
-        let is_entry = listed.key.starts_with(&folder) && listed.key.ends_with("/dump");
-        if is_entry && !there.contains(&listed.key) {
+        let is_entry = listed.key.starts_with(&dir) && listed.key.ends_with("/dump");
+        if is_entry && !existing.contains(&listed.key) {
             match from.read_json::<Dump>(&listed.key).await {
                 Ok(dump) => dumps.push(dump),
-                Err(error) if is_about_one(&error) => copied.leave_out(&listed.key, &error),
+                Err(error) if is_object_error(&error) => copied.skip(&listed.key, &error),
                 Err(error) => return Err(error),
             }
         }
@@ -149,79 +149,79 @@ async fn dumps_to_copy(
 
 /// One step of a copy. Steps run sequentially.
 #[derive(Debug)]
-enum Step<'a> {
+enum CopyStep<'a> {
     /// Objects that are independent of each other.
-    Objects(Vec<&'a Listed>),
-    Backup(&'a Catalogue),
+    Objects(Vec<&'a ListedObject>),
+    Backup(&'a BackupMetadata),
     Dump(&'a Dump),
 }
 
-impl Step<'_> {
-    fn keys(&self, line: &Line) -> Vec<String> {
+impl CopyStep<'_> {
+    fn keys(&self, incarnation: &IncarnationKey) -> Vec<String> {
         match self {
-            Step::Objects(objects) => objects.iter().map(|listed| listed.key.clone()).collect(),
-            Step::Backup(entry) => {
-                let mut keys: Vec<String> = entry.objects(line).into_iter().map(|(key, _)| key).collect();
-                keys.extend(entry.blocks.is_none().then(|| line.manifest(&entry.id)));
+            CopyStep::Objects(objects) => objects.iter().map(|listed| listed.key.clone()).collect(),
+            CopyStep::Backup(entry) => {
+                let mut keys: Vec<String> = entry.objects(incarnation).into_iter().map(|(key, _)| key).collect();
+                keys.extend(entry.blocks.is_none().then(|| incarnation.manifest(&entry.id)));
                 keys
             }
-            Step::Dump(dump) => (0..dump.parts.len())
-                .map(|number| line.dump_part(&dump.id, number))
+            CopyStep::Dump(dump) => (0..dump.parts.len())
+                .map(|number| incarnation.dump_part(&dump.id, number))
                 .collect(),
         }
     }
 }
 
-fn in_order<'a>(
-    line: &Line,
-    lacking: &[&'a Listed],
-    backups: &'a [Catalogue],
+fn plan_steps<'a>(
+    incarnation: &IncarnationKey,
+    missing: &[&'a ListedObject],
+    backups: &'a [BackupMetadata],
     dumps: &'a [Dump],
-) -> Vec<Step<'a>> {
-    let below = |folder: String| {
-        let folder = format!("{folder}/");
-        let found = lacking
+) -> Vec<CopyStep<'a>> {
+    let under = |dir: String| {
+        let dir = format!("{dir}/");
+        let found = missing
             .iter()
-            .filter(move |listed| listed.key.starts_with(&folder));
-        found.copied().collect::<Vec<&'a Listed>>()
+            .filter(move |listed| listed.key.starts_with(&dir));
+        found.copied().collect::<Vec<&'a ListedObject>>()
     };
     let first = [
-        line.histories(),
-        line.labels(),
-        line.partials(),
-        line.expired(),
-        line.given_up(),
-        line.drills(),
+        incarnation.histories(),
+        incarnation.labels(),
+        incarnation.partials(),
+        incarnation.expired(),
+        incarnation.discarded(),
+        incarnation.drills(),
     ];
-    let mut steps = vec![Step::Objects(first.into_iter().flat_map(below).collect())];
-    let mut wal = below(line.wal());
-    for chain in newest_first(backups) {
+    let mut steps = vec![CopyStep::Objects(first.into_iter().flat_map(under).collect())];
+    let mut wal = under(incarnation.wal());
+    for chain in chains_newest_first(backups) {
         let Some(full) = chain.first() else { continue };
         let bytes = full.segment_bytes.max(1);
         let begin = Segment::numbered(full.timeline, full.start.0 / bytes, bytes).to_string();
         let (since, before) = wal
             .into_iter()
-            .partition(|listed| place(&listed.key) >= place(&begin));
+            .partition(|listed| segment_position(&listed.key) >= segment_position(&begin));
         wal = before;
-        steps.push(Step::Objects(since));
-        steps.extend(chain.into_iter().map(Step::Backup));
+        steps.push(CopyStep::Objects(since));
+        steps.extend(chain.into_iter().map(CopyStep::Backup));
     }
-    wal.extend(below(line.all_diverged()));
-    steps.push(Step::Objects(wal));
-    steps.extend(dumps.iter().map(Step::Dump));
+    wal.extend(under(incarnation.diverged_dir()));
+    steps.push(CopyStep::Objects(wal));
+    steps.extend(dumps.iter().map(CopyStep::Dump));
     steps
 }
 
 /// Returns a segment's name without its timeline, which sorts by WAL position.
-fn place(key: &str) -> &str {
+fn segment_position(key: &str) -> &str {
     let name = key.rsplit('/').next().unwrap_or_default();
     name.get(8..).unwrap_or_default()
 }
 
 /// Groups each full backup with its incremental backups, newest chain first. Within a chain, the oldest backup comes
 /// first, because each depends on its predecessors.
-fn newest_first(backups: &[Catalogue]) -> Vec<Vec<&Catalogue>> {
-    let mut chains: BTreeMap<(i64, &str), Vec<&Catalogue>> = BTreeMap::new();
+fn chains_newest_first(backups: &[BackupMetadata]) -> Vec<Vec<&BackupMetadata>> {
+    let mut chains: BTreeMap<(i64, &str), Vec<&BackupMetadata>> = BTreeMap::new();
     for entry in backups {
         let mut first = entry;
         for _ in backups {
@@ -238,7 +238,7 @@ fn newest_first(backups: &[Catalogue]) -> Vec<Vec<&Catalogue>> {
 }
 
 /// Returns whether an error affects only one object, so that the copy can continue.
-fn is_about_one(error: &Error) -> bool {
+fn is_object_error(error: &Error) -> bool {
     // A missing object was deleted by retention after the listing.
     matches!(
         error,
@@ -246,9 +246,9 @@ fn is_about_one(error: &Error) -> bool {
     )
 }
 
-impl Copied {
-    fn leave_out(&mut self, key: &str, why: impl ToString) {
-        self.left_out.push(LeftOut {
+impl CopyReport {
+    fn skip(&mut self, key: &str, why: impl ToString) {
+        self.left_out.push(SkippedObject {
             key: key.to_owned(),
             why: why.to_string(),
         });
@@ -256,18 +256,18 @@ impl Copied {
 }
 
 #[derive(Clone, Copy)]
-struct Way<'a> {
+struct CopyRoute<'a> {
     from: &'a Repository,
     to: &'a Repository,
     /// The keys that the destination had when the copy began.
-    there: &'a BTreeSet<String>,
+    existing: &'a BTreeSet<String>,
 }
 
-impl Way<'_> {
+impl CopyRoute<'_> {
     /// Copies one object and verifies that it was stored. If `expected` is given, the content must have that hash.
-    async fn bring(self, writer: &Repository, key: &str, expected: Option<&str>) -> Result<(), Error> {
-        let is_there = self.there.contains(key);
-        if is_there
+    async fn copy_object(self, writer: &Repository, key: &str, expected: Option<&str>) -> Result<(), Error> {
+        let exists = self.existing.contains(key);
+        if exists
             && let Some(expected) = expected
             && writer
                 .header(key)
@@ -286,19 +286,19 @@ impl Way<'_> {
             _ => writer,
         };
         let (kind, name, hash) = (header.kind, header.name, header.hash);
-        if is_there {
+        if exists {
             // Overwriting is safe: the backup has no metadata in the destination, so no reader has used this object.
             writer
-                .put_in_place(key, kind, &name, header.about, content)
+                .replace_object(key, kind, &name, header.about, content)
                 .await?;
         } else {
-            let known = Some(hash.clone());
+            let known_hash = Some(hash.clone());
             writer
-                .create_hashed(key.to_owned(), kind, &name, header.about, content, known)
+                .create_hashed(key.to_owned(), kind, &name, header.about, content, known_hash)
                 .await?;
         }
         match writer.header(key).await {
-            Ok(there) if there.hash == hash => Ok(()),
+            Ok(existing) if existing.hash == hash => Ok(()),
             Ok(_) => {
                 let why = format!(
                     "content differs from repository \"{}\"; determine which copy is correct",
@@ -306,102 +306,102 @@ impl Way<'_> {
                 );
                 Err(self.to.damaged(key, why))
             }
-            Err(error) if error.is_missing() => Err(self.to.forgetful(key)),
+            Err(error) if error.is_missing() => Err(self.to.lost_write_error(key)),
             Err(error) => Err(error),
         }
     }
 }
 
-struct Copying<'a, P> {
-    way: Way<'a>,
-    line: &'a Line,
+struct Copier<'a, P> {
+    route: CopyRoute<'a>,
+    incarnation: &'a IncarnationKey,
     /// The stored size of every object in the source.
     sizes: BTreeMap<&'a str, u64>,
-    all: u64,
+    total_bytes: u64,
     progress: P,
-    copied: Copied,
+    copied: CopyReport,
 }
 
-impl<P: FnMut(u64, u64)> Copying<'_, P> {
-    async fn run(&mut self, steps: &[Step<'_>]) -> Result<(), Error> {
-        let objects = |step: &Step<'_>| matches!(step, Step::Objects(objects) if !objects.is_empty());
+impl<P: FnMut(u64, u64)> Copier<'_, P> {
+    async fn run(&mut self, steps: &[CopyStep<'_>]) -> Result<(), Error> {
+        let objects = |step: &CopyStep<'_>| matches!(step, CopyStep::Objects(objects) if !objects.is_empty());
         let for_wal = match steps.iter().any(objects) {
-            true => self.way.to.for_wal(self.line).await?,
-            false => self.way.to.clone(),
+            true => self.route.to.with_wal_data_key(self.incarnation).await?,
+            false => self.route.to.clone(),
         };
         for step in steps {
             match step {
-                Step::Objects(objects) => self.objects(&for_wal, objects).await?,
-                Step::Backup(entry) => self.backup(entry).await?,
-                Step::Dump(dump) => self.dump(dump).await?,
+                CopyStep::Objects(objects) => self.copy_objects(&for_wal, objects).await?,
+                CopyStep::Backup(entry) => self.copy_backup(entry).await?,
+                CopyStep::Dump(dump) => self.copy_dump(dump).await?,
             }
         }
         Ok(())
     }
 
-    fn tell(&mut self, key: &str) {
+    fn report_progress(&mut self, key: &str) {
         self.copied.objects += 1;
         self.copied.stored_bytes += self.sizes.get(key).unwrap_or(&0);
-        (self.progress)(self.copied.stored_bytes, self.all);
+        (self.progress)(self.copied.stored_bytes, self.total_bytes);
     }
 
-    async fn objects(&mut self, writer: &Repository, objects: &[&Listed]) -> Result<(), Error> {
-        let way = self.way;
+    async fn copy_objects(&mut self, writer: &Repository, objects: &[&ListedObject]) -> Result<(), Error> {
+        let route = self.route;
         let keys: Vec<String> = objects.iter().map(|listed| listed.key.clone()).collect();
-        let each = keys.into_iter().map(|key| async move {
-            let brought = way.bring(writer, &key, None).await;
-            (key, brought)
+        let copies = keys.into_iter().map(|key| async move {
+            let result = route.copy_object(writer, &key, None).await;
+            (key, result)
         });
-        let mut each = futures::stream::iter(each).buffer_unordered(AT_ONCE);
-        while let Some((key, brought)) = each.next().await {
-            match brought {
-                Ok(()) => self.tell(&key),
+        let mut copies = futures::stream::iter(copies).buffer_unordered(CONCURRENCY);
+        while let Some((key, result)) = copies.next().await {
+            match result {
+                Ok(()) => self.report_progress(&key),
                 Err(error) if error.is_missing() => {}
-                Err(error) if is_about_one(&error) => self.copied.leave_out(&key, error),
+                Err(error) if is_object_error(&error) => self.copied.skip(&key, error),
                 Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    async fn backup(&mut self, entry: &Catalogue) -> Result<(), Error> {
-        let (way, line, id) = (self.way, self.line, &entry.id);
-        let key = line.backup(id);
+    async fn copy_backup(&mut self, entry: &BackupMetadata) -> Result<(), Error> {
+        let (route, incarnation, id) = (self.route, self.incarnation, &entry.id);
+        let key = incarnation.backup(id);
         if let Some(parent) = &entry.parent
-            && !way.there.contains(&line.backup(parent))
+            && !route.existing.contains(&incarnation.backup(parent))
             && !self.copied.backups.contains(parent)
         {
             let why = format!("parent backup \"{parent}\" is missing");
-            self.copied.leave_out(&key, why);
+            self.copied.skip(&key, why);
             return Ok(());
         }
-        let writer = way.to.encrypting(line, id).await?;
-        let mut content = entry.objects(line);
+        let writer = route.to.with_new_data_key(incarnation, id).await?;
+        let mut content = entry.objects(incarnation);
         // Older pgctl versions stored the manifest only inside the archive.
-        if entry.blocks.is_none() && self.sizes.contains_key(line.manifest(id).as_str()) {
-            content.push((line.manifest(id), entry.manifest_hash.clone()));
+        if entry.blocks.is_none() && self.sizes.contains_key(incarnation.manifest(id).as_str()) {
+            content.push((incarnation.manifest(id), entry.manifest_hash.clone()));
         }
-        if !self.content(&writer, &key, content).await? {
+        if !self.copy_content(&writer, &key, content).await? {
             return Ok(());
         }
-        let folder = line.pin(id, "");
+        let dir = incarnation.pin(id, "");
         let pins: Vec<String> = self
             .sizes
             .keys()
-            .filter(|key| key.starts_with(&folder))
+            .filter(|key| key.starts_with(&dir))
             .map(|key| (*key).to_owned())
             .collect();
         for pin in pins {
-            match way.bring(&writer, &pin, None).await {
+            match route.copy_object(&writer, &pin, None).await {
                 // The pin was removed meanwhile.
                 Err(error) if error.is_missing() => {}
-                brought => brought?,
+                result => result?,
             }
         }
-        if enter(&writer, line, entry).await? {
+        if publish_metadata(&writer, incarnation, entry).await? {
             self.copied.backups.push(id.clone());
         } else {
-            self.copied.leave_out(
+            self.copied.skip(
                 &key,
                 "retention is deleting the remains of an earlier copy; repeat the copy",
             );
@@ -409,13 +409,13 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
         Ok(())
     }
 
-    async fn dump(&mut self, dump: &Dump) -> Result<(), Error> {
-        let (way, line, id) = (self.way, self.line, &dump.id);
-        let key = line.dump(id);
-        let writer = way.to.encrypting(line, id).await?;
-        let content = parts(&dump.parts, |number| line.dump_part(id, number));
-        if self.content(&writer, &key, content).await? {
-            way.bring(&writer, &key, None).await?;
+    async fn copy_dump(&mut self, dump: &Dump) -> Result<(), Error> {
+        let (route, incarnation, id) = (self.route, self.incarnation, &dump.id);
+        let key = incarnation.dump(id);
+        let writer = route.to.with_new_data_key(incarnation, id).await?;
+        let content = part_keys_and_hashes(&dump.parts, |number| incarnation.dump_part(id, number));
+        if self.copy_content(&writer, &key, content).await? {
+            route.copy_object(&writer, &key, None).await?;
             self.copied.dumps.push(id.clone());
         }
         Ok(())
@@ -423,23 +423,23 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
 
     /// Copies the content objects of a backup or dump, given as keys with hashes. Returns `false` if the source lacks
     /// an intact copy of any of them.
-    async fn content(
+    async fn copy_content(
         &mut self,
         writer: &Repository,
-        of: &str,
+        metadata_key: &str,
         content: Vec<(String, String)>,
     ) -> Result<bool, Error> {
-        let way = self.way;
-        let each = content.into_iter().map(|(key, hash)| async move {
-            let brought = way.bring(writer, &key, Some(&hash)).await;
-            (key, brought)
+        let route = self.route;
+        let copies = content.into_iter().map(|(key, hash)| async move {
+            let result = route.copy_object(writer, &key, Some(&hash)).await;
+            (key, result)
         });
-        let mut each = futures::stream::iter(each).buffer_unordered(AT_ONCE);
-        while let Some((key, brought)) = each.next().await {
-            match brought {
-                Ok(()) => self.tell(&key),
-                Err(error) if is_about_one(&error) => {
-                    self.copied.leave_out(of, error);
+        let mut copies = futures::stream::iter(copies).buffer_unordered(CONCURRENCY);
+        while let Some((key, result)) = copies.next().await {
+            match result {
+                Ok(()) => self.report_progress(&key),
+                Err(error) if is_object_error(&error) => {
+                    self.copied.skip(metadata_key, error);
                     return Ok(false);
                 }
                 Err(error) => return Err(error),
@@ -449,7 +449,7 @@ impl<P: FnMut(u64, u64)> Copying<'_, P> {
     }
 }
 
-fn parts(parts: &[crate::catalogue::Part], key: impl Fn(usize) -> String) -> Vec<(String, String)> {
+fn part_keys_and_hashes(parts: &[crate::backup_metadata::Part], key: impl Fn(usize) -> String) -> Vec<(String, String)> {
     let numbered = parts.iter().enumerate();
     numbered
         .map(|(number, part)| (key(number), part.hash.clone()))
@@ -459,50 +459,50 @@ fn parts(parts: &[crate::catalogue::Part], key: impl Fn(usize) -> String) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::tests::entry;
+    use crate::backup_metadata::tests::entry;
     use crate::inventory::tests::MIB;
 
     #[test]
-    fn the_newest_backup_comes_first_with_all_wal_since_and_an_increment_after_what_it_is_one_of() {
-        let line = Line::of_parts("demo", "1");
-        let of = |name: &str| Listed {
-            key: line.segment_key(name),
+    fn copies_newest_chain_first_with_its_wal() {
+        let incarnation = IncarnationKey::from_parts("demo", "1");
+        let segment = |name: &str| ListedObject {
+            key: incarnation.segment_key(name),
             bytes: 1,
             modified_ms: 0,
         };
-        let history = Listed {
-            key: line.history(agent_core::pg::TimelineId(2)),
-            ..of("")
+        let history = ListedObject {
+            key: incarnation.history(agent_core::pg::TimelineId(2)),
+            ..segment("")
         };
         let names = [
             "000000010000000000000002",
             "000000010000000000000005",
             "000000020000000000000009",
         ];
-        let [old, middle, new] = names.map(of);
-        let mut increment = entry("b2", 1, 9 * MIB, 10 * MIB, 300);
-        increment.parent = Some("b1".to_owned());
+        let [old, middle, new] = names.map(segment);
+        let mut incremental = entry("b2", 1, 9 * MIB, 10 * MIB, 300);
+        incremental.parent = Some("b1".to_owned());
         let backups = [
             entry("b0", 1, 3 * MIB, 4 * MIB, 100),
             entry("b1", 1, 7 * MIB, 8 * MIB, 200),
-            increment,
+            incremental,
         ];
-        let steps = in_order(&line, &[&old, &middle, &new, &history], &backups, &[]);
-        let shown: Vec<String> = steps
+        let steps = plan_steps(&incarnation, &[&old, &middle, &new, &history], &backups, &[]);
+        let described: Vec<String> = steps
             .iter()
             .map(|step| match step {
-                Step::Objects(objects) => {
+                CopyStep::Objects(objects) => {
                     let names = objects
                         .iter()
                         .map(|listed| listed.key.rsplit('/').next().unwrap_or_default());
                     names.collect::<Vec<_>>().join(" ")
                 }
-                Step::Backup(entry) => entry.id.clone(),
-                Step::Dump(dump) => dump.id.clone(),
+                CopyStep::Backup(entry) => entry.id.clone(),
+                CopyStep::Dump(dump) => dump.id.clone(),
             })
             .collect();
         assert_eq!(
-            shown,
+            described,
             ["00000002.history", names[2], "b1", "b2", names[1], "b0", names[0]]
         );
     }

@@ -1,17 +1,17 @@
 //! Stores logical dumps, the output of `pg_dump` and `pg_dumpall`, split into parts.
 
-use crate::catalogue::Part;
+use crate::backup_metadata::Part;
 use crate::envelope::{Kind, hash};
 use crate::error::Error;
 use crate::keys::is_key_of;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::WRITE_MAX;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The size of one part before compression.
-const PART: usize = 16 << 20;
+const PART_BYTES: usize = 16 << 20;
 
 /// The format of a dump's content.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,11 +56,11 @@ pub struct Dump {
 impl Dump {
     /// Returns metadata with only the ID, cluster and incarnation set.
     #[must_use]
-    pub fn begun(id: &str, line: &Line) -> Dump {
+    pub fn new(id: &str, incarnation: &IncarnationKey) -> Dump {
         Dump {
             id: id.to_owned(),
-            cluster: line.cluster().to_owned(),
-            incarnation: line.incarnation().to_owned(),
+            cluster: incarnation.cluster().to_owned(),
+            incarnation: incarnation.incarnation().to_owned(),
             node: String::new(),
             database: String::new(),
             format: Format::Custom,
@@ -79,27 +79,27 @@ impl Dump {
 /// Receives the output of `pg_dump` or `pg_dumpall` and stores it in every repository.
 pub struct DumpWriter {
     repositories: Vec<Repository>,
-    line: Line,
+    incarnation: IncarnationKey,
     dump: Dump,
     buffer: Vec<u8>,
     hasher: blake3::Hasher,
 }
 
 impl DumpWriter {
-    /// Begins a dump. `of` holds the fields that are known before the first byte.
+    /// Begins a dump. `metadata` holds the fields that are known before the first byte.
     ///
     /// # Errors
     /// Fails if a data key cannot be written.
-    pub async fn begin(repositories: &[Repository], line: &Line, of: Dump) -> Result<DumpWriter, Error> {
+    pub async fn begin(repositories: &[Repository], incarnation: &IncarnationKey, metadata: Dump) -> Result<DumpWriter, Error> {
         let mut encrypting = Vec::new();
         for repository in repositories {
-            encrypting.push(repository.encrypting(line, &of.id).await?);
+            encrypting.push(repository.with_new_data_key(incarnation, &metadata.id).await?);
         }
         Ok(DumpWriter {
             repositories: encrypting,
-            line: line.clone(),
-            dump: of,
-            buffer: Vec::with_capacity(PART),
+            incarnation: incarnation.clone(),
+            dump: metadata,
+            buffer: Vec::with_capacity(PART_BYTES),
             hasher: blake3::Hasher::new(),
         })
     }
@@ -109,11 +109,11 @@ impl DumpWriter {
         self.hasher.update(bytes);
         self.dump.bytes += bytes.len() as u64;
         while !bytes.is_empty() {
-            let (now, rest) = bytes.split_at(bytes.len().min(PART - self.buffer.len()));
-            self.buffer.extend_from_slice(now);
+            let (chunk, rest) = bytes.split_at(bytes.len().min(PART_BYTES - self.buffer.len()));
+            self.buffer.extend_from_slice(chunk);
             bytes = rest;
-            if self.buffer.len() == PART {
-                self.send().await?;
+            if self.buffer.len() == PART_BYTES {
+                self.upload_part().await?;
             }
         }
         Ok(())
@@ -125,7 +125,7 @@ impl DumpWriter {
     /// Fails if a part or the metadata cannot be written. The parts already written remain, without metadata.
     pub async fn finish(mut self, ended_ms: i64) -> Result<Dump, Error> {
         if !self.buffer.is_empty() {
-            self.send().await?;
+            self.upload_part().await?;
         }
         self.dump.ended_ms = ended_ms;
         self.dump.hash = self.hasher.finalize().to_hex().to_string();
@@ -133,10 +133,10 @@ impl DumpWriter {
             name: format!("dump \"{}\"", self.dump.id),
             why: error.to_string(),
         })?;
-        let key = self.line.dump(&self.dump.id);
+        let key = self.incarnation.dump(&self.dump.id);
         for repository in &self.repositories {
             repository
-                .create_own(
+                .create_unique(
                     key.clone(),
                     Kind::Backup,
                     &self.dump.id,
@@ -148,16 +148,16 @@ impl DumpWriter {
         Ok(self.dump)
     }
 
-    async fn send(&mut self) -> Result<(), Error> {
-        let content = Arc::new(std::mem::replace(&mut self.buffer, Vec::with_capacity(PART)));
+    async fn upload_part(&mut self) -> Result<(), Error> {
+        let content = Arc::new(std::mem::replace(&mut self.buffer, Vec::with_capacity(PART_BYTES)));
         let number = self.dump.parts.len();
-        let key = self.line.dump_part(&self.dump.id, number);
+        let key = self.incarnation.dump_part(&self.dump.id, number);
         let name = format!("{}/{number:06}", self.dump.id);
-        let known = hash(&content);
+        let content_hash = hash(&content);
         for (index, repository) in self.repositories.iter().enumerate() {
-            let content = Whole(Arc::clone(&content));
+            let content = SharedBuffer(Arc::clone(&content));
             let bytes = repository
-                .create_own(key.clone(), Kind::Part, &name, content, known.clone())
+                .create_unique(key.clone(), Kind::Part, &name, content, content_hash.clone())
                 .await?;
             if index == 0 {
                 self.dump.stored_bytes += bytes;
@@ -166,15 +166,15 @@ impl DumpWriter {
         self.dump.parts.push(Part {
             index: None,
             bytes: content.len() as u64,
-            hash: known,
+            hash: content_hash,
         });
         Ok(())
     }
 }
 
-struct Whole(Arc<Vec<u8>>);
+struct SharedBuffer(Arc<Vec<u8>>);
 
-impl AsRef<[u8]> for Whole {
+impl AsRef<[u8]> for SharedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
@@ -184,9 +184,9 @@ impl AsRef<[u8]> for Whole {
 ///
 /// # Errors
 /// Fails if the listing fails or any metadata is damaged.
-pub async fn dumps(repository: &Repository, line: &Line) -> Result<Vec<Dump>, Error> {
+pub async fn dumps(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<Dump>, Error> {
     let mut found = Vec::new();
-    for listed in repository.list(&line.dumps()).await? {
+    for listed in repository.list(&incarnation.dumps()).await? {
         if listed.key.ends_with("/dump") {
             let (_, json) = repository.read(&listed.key).await?;
             let entry: Dump = serde_json::from_slice(&json)
@@ -199,20 +199,20 @@ pub async fn dumps(repository: &Repository, line: &Line) -> Result<Vec<Dump>, Er
 }
 
 /// Deletes the dumps whose IDs begin with `prefix`, except those of the newest `keep` runs. Also deletes such dumps if
-/// they are unfinished and were last written before `abandoned_ms`. Returns the number deleted.
+/// they are unfinished and were last written before `abandoned_before_ms`. Returns the number deleted.
 ///
 /// # Errors
 /// Fails if listing or deleting fails. The next call resumes.
-pub async fn forget_dumps(
+pub async fn expire_dumps(
     repository: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
     prefix: &str,
     keep: usize,
-    abandoned_ms: i64,
+    abandoned_before_ms: i64,
 ) -> Result<u64, Error> {
     // The IDs of one run share three components: the prefix, the due time and the attempt number.
     let run = |id: &str| id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-");
-    let finished = dumps(repository, line).await?;
+    let finished = dumps(repository, incarnation).await?;
     let mut kept: Vec<String> = Vec::new();
     for dump in finished.iter().rev().filter(|dump| dump.id.starts_with(prefix)) {
         let run = run(&dump.id);
@@ -220,56 +220,56 @@ pub async fn forget_dumps(
             kept.push(run);
         }
     }
-    let of_entry = |id: &str| finished.iter().any(|dump| dump.id == id);
-    let below = format!("{}/", line.dumps());
-    let mut gone = std::collections::BTreeSet::new();
+    let is_finished = |id: &str| finished.iter().any(|dump| dump.id == id);
+    let dumps_prefix = format!("{}/", incarnation.dumps());
+    let mut deleted = std::collections::BTreeSet::new();
     let mut newest: std::collections::BTreeMap<String, i64> = std::collections::BTreeMap::new();
-    let listed = repository.list(&line.dumps()).await?;
-    let id_of = |key: &str| Some(key.strip_prefix(&below)?.split('/').next()?.to_owned());
-    for one in &listed {
-        if let Some(id) = id_of(&one.key).filter(|id| id.starts_with(prefix)) {
+    let listed = repository.list(&incarnation.dumps()).await?;
+    let id_of = |key: &str| Some(key.strip_prefix(&dumps_prefix)?.split('/').next()?.to_owned());
+    for object in &listed {
+        if let Some(id) = id_of(&object.key).filter(|id| id.starts_with(prefix)) {
             let at = newest.entry(id).or_insert(i64::MIN);
-            *at = (*at).max(one.modified_ms);
+            *at = (*at).max(object.modified_ms);
         }
     }
-    let keys = repository.list(&line.keys()).await?;
+    let keys = repository.list(&incarnation.keys()).await?;
     for (id, at) in newest {
-        let goes = match of_entry(&id) {
+        let is_expired = match is_finished(&id) {
             true => !kept.contains(&run(&id)),
-            false => at < abandoned_ms,
+            false => at < abandoned_before_ms,
         };
-        if goes {
+        if is_expired {
             // Delete the metadata first, so that a partly deleted dump is never listed. Delete the data key before the
             // parts, because a retry finds the dump by its parts.
-            repository.delete(&line.dump(&id)).await?;
+            repository.delete(&incarnation.dump(&id)).await?;
             for key in keys.iter().filter(|listed| is_key_of(&listed.key, &id)) {
                 repository.delete(&key.key).await?;
             }
-            gone.insert(id);
+            deleted.insert(id);
         }
     }
-    for one in &listed {
-        if id_of(&one.key).is_some_and(|id| gone.contains(&id)) {
-            repository.delete(&one.key).await?;
+    for object in &listed {
+        if id_of(&object.key).is_some_and(|id| deleted.contains(&id)) {
+            repository.delete(&object.key).await?;
         }
     }
-    Ok(gone.len() as u64)
+    Ok(deleted.len() as u64)
 }
 
-/// Passes the content of a dump to `take`, in chunks suitable for file writes. Each part is verified before any of it
+/// Passes the content of a dump to `consume`, in chunks suitable for file writes. Each part is verified before any of it
 /// is passed on.
 ///
 /// # Errors
-/// Fails if a part is missing or damaged, or if `take` fails.
+/// Fails if a part is missing or damaged, or if `consume` fails.
 pub async fn read_dump(
     repository: &Repository,
     dump: &Dump,
-    mut take: impl FnMut(&[u8]) -> std::io::Result<()>,
+    mut consume: impl FnMut(&[u8]) -> std::io::Result<()>,
 ) -> Result<(), Error> {
-    let line = Line::of_parts(&dump.cluster, &dump.incarnation);
+    let incarnation = IncarnationKey::from_parts(&dump.cluster, &dump.incarnation);
     let mut hasher = blake3::Hasher::new();
     for (number, part) in dump.parts.iter().enumerate() {
-        let key = line.dump_part(&dump.id, number);
+        let key = incarnation.dump_part(&dump.id, number);
         let (header, content) = repository.read(&key).await?;
         if header.hash != part.hash {
             return Err(repository.damaged(&key, "part does not match the dump metadata"));
@@ -277,7 +277,7 @@ pub async fn read_dump(
         hasher.update(&content);
         content
             .chunks(WRITE_MAX)
-            .try_for_each(&mut take)
+            .try_for_each(&mut consume)
             .map_err(|source| Error::File {
                 action: "write",
                 path: format!("dump \"{}\"", dump.id),
@@ -285,7 +285,7 @@ pub async fn read_dump(
             })?;
     }
     if hasher.finalize().to_hex().as_str() != dump.hash {
-        return Err(repository.damaged(&line.dump(&dump.id), "parts do not match the hash of the dump"));
+        return Err(repository.damaged(&incarnation.dump(&dump.id), "parts do not match the hash of the dump"));
     }
     Ok(())
 }
@@ -297,15 +297,15 @@ mod tests {
     use object_store::memory::InMemory;
 
     #[tokio::test]
-    async fn the_newest_runs_of_the_schedule_are_kept_and_what_was_made_by_hand() {
-        let repository = Repository::over(Arc::new(InMemory::new())).await.expect("opens");
-        let line = Line::new("demo", SystemId(77));
+    async fn keeps_newest_scheduled_runs_and_manual_dumps() {
+        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let incarnation = IncarnationKey::new("demo", SystemId(77));
         let run = async |id: &str, ended_ms: i64, finishes: bool| {
-            let of = Dump::begun(id, &line);
-            let mut writer = DumpWriter::begin(std::slice::from_ref(&repository), &line, of)
+            let metadata = Dump::new(id, &incarnation);
+            let mut writer = DumpWriter::begin(std::slice::from_ref(&repository), &incarnation, metadata)
                 .await
                 .expect("begins");
-            writer.write(&vec![7; PART]).await.expect("takes it");
+            writer.write(&vec![7; PART_BYTES]).await.expect("takes it");
             if finishes {
                 writer.finish(ended_ms).await.expect("ends");
             }
@@ -323,13 +323,13 @@ mod tests {
             run(id, number as i64, true).await;
         }
         run("dump-3-1-shop-0", 0, false).await;
-        let left = async || -> Vec<String> {
-            let left = dumps(&repository, &line).await.expect("lists").into_iter();
-            left.map(|dump| dump.id).collect()
+        let remaining = async || -> Vec<String> {
+            let remaining = dumps(&repository, &incarnation).await.expect("lists").into_iter();
+            remaining.map(|dump| dump.id).collect()
         };
         for id in ["dump-1-1-shop-0", "dump-2-1-shop-0", "wal"] {
             let name = format!("{id}-0123456789abcdef");
-            let key = line.key(&name);
+            let key = incarnation.key(&name);
             let made = repository.create(
                 key,
                 Kind::Key,
@@ -339,19 +339,19 @@ mod tests {
             );
             made.await.expect("is created");
         }
-        let gone = forget_dumps(&repository, &line, "dump-", 2, 0)
+        let deleted = expire_dumps(&repository, &incarnation, "dump-", 2, 0)
             .await
             .expect("deletes");
-        assert_eq!(gone, 2);
-        let keys = repository.list(&line.keys()).await.expect("lists");
+        assert_eq!(deleted, 2);
+        let keys = repository.list(&incarnation.keys()).await.expect("lists");
         assert_eq!(keys.len(), 2, "a deleted dump's data key must be deleted too: {keys:?}");
-        assert_eq!(left().await, ["by-hand", "dump-2-1-shop-0", "dump-3-2-a-b-0"]);
-        let gone = forget_dumps(&repository, &line, "dump-", 1, i64::MAX)
+        assert_eq!(remaining().await, ["by-hand", "dump-2-1-shop-0", "dump-3-2-a-b-0"]);
+        let deleted = expire_dumps(&repository, &incarnation, "dump-", 1, i64::MAX)
             .await
             .expect("deletes");
-        assert_eq!(gone, 2, "an older dump and an unfinished one");
-        assert_eq!(left().await, ["by-hand", "dump-3-2-a-b-0"]);
-        let below = repository.list(&line.dumps()).await.expect("lists");
-        assert_eq!(below.len(), 4, "{below:?}");
+        assert_eq!(deleted, 2, "an older dump and an unfinished one");
+        assert_eq!(remaining().await, ["by-hand", "dump-3-2-a-b-0"]);
+        let dumps_prefix = repository.list(&incarnation.dumps()).await.expect("lists");
+        assert_eq!(dumps_prefix.len(), 4, "{dumps_prefix:?}");
     }
 }

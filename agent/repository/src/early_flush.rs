@@ -7,40 +7,40 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 /// The number of bytes written between two flushes. A smaller value costs more file system journal commits.
-const STEP: u64 = 32 << 20;
+const FLUSH_INTERVAL_BYTES: u64 = 32 << 20;
 
 /// Flushes files on a background thread. The caller must still flush them at the end.
 #[derive(Debug)]
 pub(crate) struct EarlyFlush {
     files: SyncSender<File>,
     thread: JoinHandle<io::Result<()>>,
-    since: u64,
+    unflushed_bytes: u64,
 }
 
 impl EarlyFlush {
     /// Starts the flush thread.
-    pub(crate) fn begin() -> io::Result<EarlyFlush> {
-        let (files, arrive) = sync_channel::<File>(1);
+    pub(crate) fn start() -> io::Result<EarlyFlush> {
+        let (files, receiver) = sync_channel::<File>(1);
         let thread = std::thread::Builder::new()
             .name("flush".to_owned())
-            .spawn(move || arrive.iter().try_for_each(|file| file.sync_data()))?;
+            .spawn(move || receiver.iter().try_for_each(|file| file.sync_data()))?;
         Ok(EarlyFlush {
             files,
             thread,
-            since: 0,
+            unflushed_bytes: 0,
         })
     }
 
     /// Records that `bytes` were written to `file`, and queues a flush if one is due. Never blocks.
-    pub(crate) fn wrote(&mut self, file: &File, bytes: u64) {
-        self.since += bytes;
+    pub(crate) fn record_write(&mut self, file: &File, bytes: u64) {
+        self.unflushed_bytes += bytes;
         // If the queue is full, the disk is busy anyway. If the descriptor cannot be duplicated, the final flush covers
         // the data.
-        if self.since >= STEP
+        if self.unflushed_bytes >= FLUSH_INTERVAL_BYTES
             && let Ok(file) = file.try_clone()
             && self.files.try_send(file).is_ok()
         {
-            self.since = 0;
+            self.unflushed_bytes = 0;
         }
     }
 
@@ -61,18 +61,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_flushed_is_told_at_the_end() {
+    fn finish_reports_flush_errors() {
         // Flushing a pipe fails with EINVAL.
         let (_reads, writes) = io::pipe().expect("a pipe");
         let pipe = File::from(std::os::fd::OwnedFd::from(writes));
-        let folder = tempfile::tempdir().expect("a folder");
-        let good = File::create(folder.path().join("f")).expect("created");
+        let dir = tempfile::tempdir().expect("a folder");
+        let good = File::create(dir.path().join("f")).expect("created");
         for (file, flushed) in [(&good, true), (&pipe, false)] {
-            let mut flush = EarlyFlush::begin().expect("begins");
-            flush.wrote(file, STEP - 1);
-            assert_eq!(flush.since, STEP - 1);
-            flush.wrote(file, 1);
-            assert_eq!(flush.since, 0, "the flush was queued");
+            let mut flush = EarlyFlush::start().expect("begins");
+            flush.record_write(file, FLUSH_INTERVAL_BYTES - 1);
+            assert_eq!(flush.unflushed_bytes, FLUSH_INTERVAL_BYTES - 1);
+            flush.record_write(file, 1);
+            assert_eq!(flush.unflushed_bytes, 0, "the flush was queued");
             assert_eq!(flush.finish().is_ok(), flushed);
         }
     }

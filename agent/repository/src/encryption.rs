@@ -3,10 +3,10 @@
 //! The record belongs to an incarnation because clusters can share a repository and rotate their keys independently.
 //! Versions up to 0.3.0 wrote no record, so data keys also prove encryption.
 
-use crate::envelope::{self, Kind, Packing};
+use crate::envelope::{self, Kind, Encoding};
 use crate::error::Error;
 use crate::keys::WrappedKey;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::{Repository, read_marker};
 use crate::store::Store;
 use bytes::Bytes;
@@ -58,17 +58,17 @@ pub(crate) async fn read_plain<T: DeserializeOwned>(store: &Store, key: &str) ->
 }
 
 /// The ID of the current key. Without an intact record, the data keys decide.
-pub(crate) async fn recorded_key(store: &Store, line: &Line) -> Result<Option<String>, Error> {
-    let record: Option<Record> = read_plain(store, &line.encryption()).await?;
+pub(crate) async fn recorded_key(store: &Store, incarnation: &IncarnationKey) -> Result<Option<String>, Error> {
+    let record: Option<Record> = read_plain(store, &incarnation.encryption()).await?;
     Ok(record.map(|record| record.key))
 }
 
 /// Every data key by its object name; `None` for a damaged one.
 pub(crate) async fn data_keys(
     store: &Store,
-    line: &Line,
+    incarnation: &IncarnationKey,
 ) -> Result<Vec<(String, Option<WrappedKey>)>, Error> {
-    let listed = store.list(&line.keys()).await?;
+    let listed = store.list(&incarnation.keys()).await?;
     let reads = listed.into_iter().map(|listed| async move {
         let wrapped = read_plain(store, &listed.key).await?;
         Ok((listed.key, wrapped))
@@ -77,31 +77,31 @@ pub(crate) async fn data_keys(
 }
 
 pub(crate) fn seal_record(key_id: &str) -> Result<Bytes, Error> {
-    let refused = |why| Error::Refused {
+    let to_error = |why| Error::Refused {
         name: "encryption record".to_owned(),
         why,
     };
     let record = Record {
         key: key_id.to_owned(),
     };
-    let json = serde_json::to_vec(&record).map_err(|error| refused(error.to_string()))?;
-    let plain = Packing::plain();
+    let json = serde_json::to_vec(&record).map_err(|error| to_error(error.to_string()))?;
+    let plain = Encoding::plain();
     let sealed = envelope::seal(Kind::Mark, "encryption", BTreeMap::new(), &json, None, &plain);
-    sealed.map(Bytes::from).map_err(refused)
+    sealed.map(Bytes::from).map_err(to_error)
 }
 
 impl Repository {
-    /// Checks that the configured key, or the lack of one, permits writing to `line`. Changes nothing.
+    /// Checks that the configured key, or the lack of one, permits writing to `incarnation`. Changes nothing.
     ///
     /// # Errors
     /// [`Error::KeyRejected`], or the store does not answer.
-    pub async fn check_key(&self, line: &Line) -> Result<(), Error> {
+    pub async fn check_key(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
         match self.key_id() {
             Some(configured) => {
-                let (current, _) = self.current_keys(line).await?;
+                let (current, _) = self.current_keys(incarnation).await?;
                 check_writer(&current, &configured).map_err(|problem| self.reject(problem))
             }
-            None if self.is_encrypted(line).await? || self.inherits_encryption(line).await? => {
+            None if self.is_encrypted(incarnation).await? || self.inherits_encryption(incarnation).await? => {
                 Err(self.reject(KeyProblem::Missing))
             }
             None => Ok(()),
@@ -109,20 +109,20 @@ impl Repository {
     }
 
     /// Checks the configured key, and records it as the current one if there is no record.
-    pub(crate) async fn record_key(&self, line: &Line) -> Result<(), Error> {
+    pub(crate) async fn record_key(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
         let Some(configured) = self.key_id() else {
-            return self.check_key(line).await;
+            return self.check_key(incarnation).await;
         };
-        let (current, is_recorded) = self.current_keys(line).await?;
+        let (current, is_recorded) = self.current_keys(incarnation).await?;
         check_writer(&current, &configured).map_err(|problem| self.reject(problem))?;
         // If an earlier version used several keys, only `rekey` can tell which one is current.
         if is_recorded || current.len() > 1 {
             return Ok(());
         }
         self.check_owner().await?;
-        let (key, record) = (line.encryption(), seal_record(&configured)?);
+        let (key, record) = (incarnation.encryption(), seal_record(&configured)?);
         self.store.create(&key, record.clone()).await?;
-        match recorded_key(&self.store, line).await? {
+        match recorded_key(&self.store, incarnation).await? {
             // A concurrent writer may have been first.
             Some(first) => check_writer(&[first].into(), &configured).map_err(|problem| self.reject(problem)),
             None => self.store.replace(&key, record).await,
@@ -132,12 +132,12 @@ impl Repository {
     /// Runs before every object is stored, because the key and the owner can change while a repository is open.
     pub(crate) async fn check_write(&self, key: &str, object: &[u8]) -> Result<(), Error> {
         let (header, _) = envelope::header(object).map_err(|why| self.damaged(key, why))?;
-        let line = Line::of_key(key);
+        let incarnation = IncarnationKey::from_object_key(key);
         let check_key = async {
-            match (&line, header.kind) {
+            match (&incarnation, header.kind) {
                 (None, _) | (_, Kind::Pin | Kind::Mark) => Ok(()),
-                (Some(line), Kind::Key) => self.check_current_key(line, true).await,
-                (Some(line), _) => self.check_current_key(line, header.cipher.is_some()).await,
+                (Some(incarnation), Kind::Key) => self.check_current_key(incarnation, true).await,
+                (Some(incarnation), _) => self.check_current_key(incarnation, header.cipher.is_some()).await,
             }
         };
         // On the heap, because every writer's future would contain them.
@@ -145,13 +145,13 @@ impl Repository {
     }
 
     /// The part of [`Repository::check_key`] that can change later. `encrypts`: the writer uses the configured key.
-    pub(crate) async fn check_current_key(&self, line: &Line, encrypts: bool) -> Result<(), Error> {
+    pub(crate) async fn check_current_key(&self, incarnation: &IncarnationKey, encrypts: bool) -> Result<(), Error> {
         let checked = match self.key_id().filter(|_| encrypts) {
             Some(configured) => {
-                let current = recorded_key(&self.store, line).await?;
+                let current = recorded_key(&self.store, incarnation).await?;
                 check_writer(&current.into_iter().collect(), &configured)
             }
-            None if self.is_encrypted(line).await? => Err(KeyProblem::Missing),
+            None if self.is_encrypted(incarnation).await? => Err(KeyProblem::Missing),
             None => Ok(()),
         };
         checked.map_err(|problem| self.reject(problem))
@@ -163,8 +163,8 @@ impl Repository {
         self.rejected.load(Ordering::Relaxed)
     }
 
-    pub(crate) async fn is_encrypted(&self, line: &Line) -> Result<bool, Error> {
-        let (record, keys) = (line.encryption(), line.keys());
+    pub(crate) async fn is_encrypted(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
+        let (record, keys) = (incarnation.encryption(), incarnation.keys());
         let (record, keys) = tokio::try_join!(
             Box::pin(self.store.get(&record)),
             Box::pin(self.store.list(&keys))
@@ -185,19 +185,19 @@ impl Repository {
     }
 
     /// The IDs of the keys that writers may use, and whether they come from the record.
-    async fn current_keys(&self, line: &Line) -> Result<(BTreeSet<String>, bool), Error> {
-        if let Some(recorded) = recorded_key(&self.store, line).await? {
+    async fn current_keys(&self, incarnation: &IncarnationKey) -> Result<(BTreeSet<String>, bool), Error> {
+        if let Some(recorded) = recorded_key(&self.store, incarnation).await? {
             return Ok(([recorded].into(), true));
         }
-        let keys = data_keys(&self.store, line).await?.into_iter();
+        let keys = data_keys(&self.store, incarnation).await?.into_iter();
         Ok((keys.filter_map(|(_, key)| Some(key?.by)).collect(), false))
     }
 
     /// A new incarnation must be encrypted if another one of its cluster is. For a new cluster, the whole repository
     /// counts. An existing unencrypted incarnation continues next to encrypted ones.
-    async fn inherits_encryption(&self, line: &Line) -> Result<bool, Error> {
-        let mut others = self.lines(line.cluster()).await?;
-        if others.contains(line) {
+    async fn inherits_encryption(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
+        let mut others = self.incarnations(incarnation.cluster()).await?;
+        if others.contains(incarnation) {
             return Ok(false);
         }
         if others.is_empty() {

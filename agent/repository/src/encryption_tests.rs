@@ -11,21 +11,21 @@ use std::path::PathBuf;
 const NO_KEY: u8 = 0;
 const ROWS: &[u8] = b"CARD-4111-1111";
 
-fn line() -> Line {
-    Line::new("prod", SystemId(7))
+fn incarnation() -> IncarnationKey {
+    IncarnationKey::new("prod", SystemId(7))
 }
 
 fn secret(key: u8) -> Secret {
     Secret([key; 32])
 }
 
-struct Rig(tempfile::TempDir);
+struct Fixture(tempfile::TempDir);
 
-impl Rig {
-    fn new() -> Rig {
-        let rig = Rig(tempfile::tempdir().expect("a directory"));
-        fs::create_dir(rig.path("")).expect("a directory");
-        rig
+impl Fixture {
+    fn new() -> Fixture {
+        let fixture = Fixture(tempfile::tempdir().expect("a directory"));
+        fs::create_dir(fixture.path("")).expect("a directory");
+        fixture
     }
 
     fn path(&self, key: &str) -> PathBuf {
@@ -49,12 +49,12 @@ impl Rig {
     }
 
     async fn archiver(&self, key: u8) -> Result<Repository, Error> {
-        self.open(key).await.for_wal(&line()).await
+        self.open(key).await.with_wal_data_key(&incarnation()).await
     }
 
     /// Leaves the repository as 0.3.0 would have written it.
     fn remove_record(&self) {
-        fs::remove_file(self.path(&line().encryption())).expect("exists");
+        fs::remove_file(self.path(&incarnation().encryption())).expect("exists");
     }
 
     async fn readable_objects(&self) -> usize {
@@ -68,20 +68,20 @@ impl Rig {
 
     async fn findings(&self, key: u8) -> Vec<Finding> {
         let repository = self.open(key).await;
-        let verified = verify(&repository, &line(), None, None, |_, _| {}).await;
+        let verified = verify(&repository, &incarnation(), None, None, |_, _| {}).await;
         verified.expect("is read").findings
     }
 }
 
-async fn archive(repository: &Repository, number: u64) -> Result<Stored, Error> {
+async fn archive(repository: &Repository, number: u64) -> Result<PutOutcome, Error> {
     let segment = Segment::numbered(TimelineId(1), number, 1 << 20);
     let file = WalFileContent::check(
         WalName::Segment(segment),
         SystemId(7),
         segment_file(segment, 7, 9),
     )?;
-    let source = Source {
-        line: line(),
+    let source = WalSource {
+        incarnation: incarnation(),
         node: "n1".to_owned(),
         epoch: 1,
         now: String::new(),
@@ -92,7 +92,7 @@ async fn archive(repository: &Repository, number: u64) -> Result<Stored, Error> 
 
 async fn begin_dump(repository: &Repository, id: &str) -> Result<DumpWriter, Error> {
     let repositories = std::slice::from_ref(repository);
-    let mut writer = DumpWriter::begin(repositories, &line(), Dump::begun(id, &line())).await?;
+    let mut writer = DumpWriter::begin(repositories, &incarnation(), Dump::new(id, &incarnation())).await?;
     writer.write(ROWS).await?;
     Ok(writer)
 }
@@ -118,28 +118,28 @@ fn different(current: u8, configured: u8) -> KeyProblem {
 
 #[tokio::test]
 async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_damaged() {
-    let source = Rig::new();
+    let source = Fixture::new();
     dump(&source.open(NO_KEY).await, "copied")
         .await
         .expect("is stored");
     let source = source.open(NO_KEY).await;
     for record in ["intact", "missing", "damaged"] {
-        let rig = Rig::new();
-        rig.archiver(1).await.expect("the first key");
+        let fixture = Fixture::new();
+        fixture.archiver(1).await.expect("the first key");
         match record {
-            "missing" => rig.remove_record(),
-            "damaged" => fs::write(rig.path(&line().encryption()), "rot").expect("is written"),
+            "missing" => fixture.remove_record(),
+            "damaged" => fs::write(fixture.path(&incarnation().encryption()), "rot").expect("is written"),
             _ => {}
         }
-        let before = rig.open(1).await.list("").await.expect("lists");
+        let before = fixture.open(1).await.list("").await.expect("lists");
         for (key, expected) in [(NO_KEY, KeyProblem::Missing), (2, different(1, 2))] {
-            let writer = rig.open(key).await;
+            let writer = fixture.open(key).await;
             let problems = [
-                problem(writer.check_key(&line()).await),
-                problem(writer.for_wal(&line()).await),
+                problem(writer.check_key(&incarnation()).await),
+                problem(writer.with_wal_data_key(&incarnation()).await),
                 problem(dump(&writer, "d").await),
-                problem(writer.keep_evidence(&line(), "drill", ROWS.to_vec()).await),
-                problem(copy(&source, &writer, &line(), |_, _| {}).await),
+                problem(writer.put_drill_result(&incarnation(), "drill", ROWS.to_vec()).await),
+                problem(copy(&source, &writer, &incarnation(), |_, _| {}).await),
             ];
             assert!(
                 problems.iter().all(|it| *it == expected),
@@ -147,159 +147,159 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
             );
         }
         assert_eq!(
-            rig.open(1).await.list("").await.expect("lists"),
+            fixture.open(1).await.list("").await.expect("lists"),
             before,
             "{record}"
         );
-        dump(&rig.open(1).await, "d").await.expect("the current key");
-        let found = survey(&rig.config(NO_KEY)).await.expect("lists");
+        dump(&fixture.open(1).await, "d").await.expect("the current key");
+        let found = inspect(&fixture.config(NO_KEY)).await.expect("lists");
         assert_eq!(found.lines[0].current_key, Some(secret(1).id()), "{record}");
-        assert_eq!(rig.readable_objects().await, 0);
+        assert_eq!(fixture.readable_objects().await, 0);
     }
 }
 
 #[tokio::test]
 async fn open_writers_stop_when_the_repository_becomes_encrypted() {
     for by_released_version in [false, true] {
-        let rig = Rig::new();
-        let keyless = rig.archiver(NO_KEY).await.expect("not encrypted yet");
+        let fixture = Fixture::new();
+        let keyless = fixture.archiver(NO_KEY).await.expect("not encrypted yet");
         archive(&keyless, 3).await.expect("is stored");
         let running = begin_dump(&keyless, "d").await.expect("begins");
-        rig.archiver(1).await.expect("a key is added");
+        fixture.archiver(1).await.expect("a key is added");
         if by_released_version {
-            rig.remove_record();
+            fixture.remove_record();
         }
         assert_eq!(problem(archive(&keyless, 4).await), KeyProblem::Missing);
         assert_eq!(problem(running.finish(1).await), KeyProblem::Missing);
         assert!(keyless.was_rejected());
-        assert_eq!(rig.readable_objects().await, 0);
+        assert_eq!(fixture.readable_objects().await, 0);
     }
 }
 
 #[tokio::test]
 async fn a_rotation_stops_writers_with_the_old_key() {
-    let rig = Rig::new();
-    let outdated = rig.archiver(1).await.expect("opens");
+    let fixture = Fixture::new();
+    let outdated = fixture.archiver(1).await.expect("opens");
     archive(&outdated, 3).await.expect("is stored");
     let running = begin_dump(&outdated, "d").await.expect("begins");
-    rekey(&rig.config(2), &secret(3), |_| {})
+    rekey(&fixture.config(2), &secret(3), |_| {})
         .await
         .expect_err("a wrong old key");
     archive(&outdated, 4).await.expect("nothing has changed");
-    rekey(&rig.config(2), &secret(1), |_| {}).await.expect("rotates");
+    rekey(&fixture.config(2), &secret(1), |_| {}).await.expect("rotates");
     assert_eq!(problem(archive(&outdated, 5).await), different(2, 1));
     assert_eq!(problem(running.finish(1).await), different(2, 1));
-    assert_eq!(problem(rig.archiver(1).await), different(2, 1));
-    archive(&rig.archiver(2).await.expect("opens"), 5)
+    assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
+    archive(&fixture.archiver(2).await.expect("opens"), 5)
         .await
         .expect("is stored");
-    assert_eq!(rig.findings(2).await, []);
+    assert_eq!(fixture.findings(2).await, []);
 }
 
 #[tokio::test]
 async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
-    let rig = Rig::new();
-    dump(&rig.open(1).await, "first").await.expect("is stored");
-    rig.remove_record();
+    let fixture = Fixture::new();
+    dump(&fixture.open(1).await, "first").await.expect("is stored");
+    fixture.remove_record();
     let wrapped = crate::keys::wrap(&secret(2), &secret(9), "wal-0").expect("wraps");
-    let second = rig.open(2).await;
-    let stored = second.create(line().key("wal-0"), Kind::Key, "wal-0", BTreeMap::new(), wrapped);
+    let second = fixture.open(2).await;
+    let stored = second.create(incarnation().key("wal-0"), Kind::Key, "wal-0", BTreeMap::new(), wrapped);
     stored.await.expect("is stored");
     for key in [1, 2, 1] {
-        rig.archiver(key)
+        fixture.archiver(key)
             .await
             .expect("either key may be the current one");
     }
     assert!(matches!(
-        problem(rig.archiver(3).await),
+        problem(fixture.archiver(3).await),
         KeyProblem::Different { .. }
     ));
-    rekey(&rig.config(2), &secret(1), |_| {}).await.expect("rotates");
-    assert_eq!(problem(rig.archiver(1).await), different(2, 1));
-    assert_eq!(rig.findings(2).await, []);
+    rekey(&fixture.config(2), &secret(1), |_| {}).await.expect("rotates");
+    assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
+    assert_eq!(fixture.findings(2).await, []);
 }
 
 #[tokio::test]
 async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue() {
-    let rig = Rig::new();
-    let (keyless, older) = (rig.open(NO_KEY).await, Line::of_parts("older", "1"));
+    let fixture = Fixture::new();
+    let (keyless, older) = (fixture.open(NO_KEY).await, IncarnationKey::from_parts("older", "1"));
     keyless
-        .keep_evidence(&older, "drill", Vec::new())
+        .put_drill_result(&older, "drill", Vec::new())
         .await
         .expect("is stored");
-    rig.archiver(1).await.expect("opens");
-    for accepted in [older, Line::of_parts("older", "2")] {
+    fixture.archiver(1).await.expect("opens");
+    for accepted in [older, IncarnationKey::from_parts("older", "2")] {
         keyless.check_key(&accepted).await.expect("was never encrypted");
     }
-    for new in [Line::of_parts("prod", "8"), Line::of_parts("staging", "7")] {
+    for new in [IncarnationKey::from_parts("prod", "8"), IncarnationKey::from_parts("staging", "7")] {
         assert_eq!(problem(keyless.check_key(&new).await), KeyProblem::Missing);
-        rig.open(2)
+        fixture.open(2)
             .await
             .check_key(&new)
             .await
             .expect("may have its own key");
     }
 
-    let emptied = Rig::new();
-    begin_anew(&emptied.config(1), &[]).await.expect("is initialized");
+    let emptied = Fixture::new();
+    reinitialize(&emptied.config(1), &[]).await.expect("is initialized");
     assert_eq!(problem(emptied.archiver(NO_KEY).await), KeyProblem::Missing);
 }
 
 #[tokio::test]
 async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
-    let rig = Rig::new();
-    let keyless = rig.archiver(NO_KEY).await.expect("opens");
+    let fixture = Fixture::new();
+    let keyless = fixture.archiver(NO_KEY).await.expect("opens");
     archive(&keyless, 3).await.expect("is stored");
     dump(&keyless, "d").await.expect("is stored");
-    let part = line().dump_part("d", 0);
-    let object = fs::read(rig.path(&part)).expect("is read");
-    crate::mending::set_aside(&keyless, &line(), "n1", &part, object.into())
+    let part = incarnation().dump_part("d", 0);
+    let object = fs::read(fixture.path(&part)).expect("is read");
+    crate::wal_repair::copy_to_quarantine(&keyless, &incarnation(), "n1", &part, object.into())
         .await
         .expect("is stored");
-    assert_eq!(rig.findings(NO_KEY).await, []);
-    let keyed = rig.archiver(1).await.expect("a key is added");
+    assert_eq!(fixture.findings(NO_KEY).await, []);
+    let keyed = fixture.archiver(1).await.expect("a key is added");
     for key in [NO_KEY, 1] {
-        let wrong: Vec<Wrong> = rig.findings(key).await.iter().map(|it| it.wrong).collect();
-        assert_eq!(wrong, [Wrong::Unencrypted; 4]);
+        let kinds: Vec<DefectKind> = fixture.findings(key).await.iter().map(|it| it.wrong).collect();
+        assert_eq!(kinds, [DefectKind::Unencrypted; 4]);
     }
     let header = keyed.header(&part).await.expect("is read");
     assert!(!keyed.can_reuse(&part, &header).await.expect("is read"));
-    assert_eq!(rig.readable_objects().await, 2);
+    assert_eq!(fixture.readable_objects().await, 2);
 
-    let mut findings = rig.findings(1).await;
-    let without_key = encrypt_in_place(&keyless, &line(), &mut findings).await;
+    let mut findings = fixture.findings(1).await;
+    let without_key = encrypt_in_place(&keyless, &incarnation(), &mut findings).await;
     assert_eq!(problem(without_key), KeyProblem::Missing);
-    encrypt_in_place(&keyed, &line(), &mut findings)
+    encrypt_in_place(&keyed, &incarnation(), &mut findings)
         .await
         .expect("encrypts");
     assert!(findings.iter().all(|it| it.mended_from.is_some()));
-    assert_eq!(rig.findings(1).await, []);
-    assert_eq!(rig.readable_objects().await, 0);
-    let (header, rows) = rig.open(1).await.read(&part).await.expect("is read");
+    assert_eq!(fixture.findings(1).await, []);
+    assert_eq!(fixture.readable_objects().await, 0);
+    let (header, rows) = fixture.open(1).await.read(&part).await.expect("is read");
     assert_eq!((header.hash, rows), (hash(ROWS), ROWS.to_vec()));
 }
 
 #[tokio::test]
 async fn an_open_repository_neither_writes_nor_deletes_after_a_takeover() {
-    let rig = Rig::new();
+    let fixture = Fixture::new();
     let cluster = |id: &str| Owner {
         cluster_id: id.to_owned(),
         at_ms: 1,
     };
-    let shared = rig.open(NO_KEY).await;
-    let former = shared.owned_by(&line(), &cluster("a")).await.expect("claims");
+    let shared = fixture.open(NO_KEY).await;
+    let former = shared.owned_by(&incarnation(), &cluster("a")).await.expect("claims");
     dump(&former, "dump-1").await.expect("is stored");
-    take_over(&shared, &line(), &cluster("b"))
+    take_over(&shared, &incarnation(), &cluster("b"))
         .await
         .expect("takes over");
     let before = shared.list("").await.expect("lists");
     let attempts = [
         archive(&former, 3).await.err(),
         dump(&former, "dump-2").await.err(),
-        forget_dumps(&former, &line(), "dump-", 0, i64::MAX).await.err(),
+        expire_dumps(&former, &incarnation(), "dump-", 0, i64::MAX).await.err(),
     ];
     for error in attempts {
-        assert!(matches!(error, Some(Error::NotThisOne { .. })), "{error:?}");
+        assert!(matches!(error, Some(Error::WrongRepository { .. })), "{error:?}");
     }
     assert!(former.was_rejected());
     assert_eq!(shared.list("").await.expect("lists"), before);

@@ -79,17 +79,17 @@ pub struct CipherHeader {
 
 /// The compression and encryption settings for new objects.
 #[derive(Debug, Clone)]
-pub(crate) struct Packing {
+pub(crate) struct Encoding {
     pub codec: Codec,
     pub level: i32,
     /// The name of a data key, and the key.
     pub key: Option<(String, Secret)>,
 }
 
-impl Packing {
+impl Encoding {
     /// Returns settings without compression or encryption.
-    pub(crate) fn plain() -> Packing {
-        Packing {
+    pub(crate) fn plain() -> Encoding {
+        Encoding {
             codec: Codec::None,
             level: 0,
             key: None,
@@ -102,22 +102,22 @@ pub(crate) fn hash(content: &[u8]) -> String {
     blake3::hash(content).to_hex().to_string()
 }
 
-/// Encodes `content` as an object. `known` is its hash, if the caller has already computed it.
+/// Encodes `content` as an object. `known_hash` is its hash, if the caller has already computed it.
 pub(crate) fn seal(
     kind: Kind,
     name: &str,
     about: BTreeMap<String, String>,
     content: &[u8],
-    known: Option<String>,
-    packing: &Packing,
+    known_hash: Option<String>,
+    encoding: &Encoding,
 ) -> Result<Vec<u8>, String> {
     let compressed = match kind == Kind::Part && content.len() <= FRAMED_MAX {
-        true => packing.codec.compress_frames(content, packing.level),
-        false => (packing.codec.compress(content, packing.level)).map(|payload| (payload, Vec::new())),
+        true => encoding.codec.compress_frames(content, encoding.level),
+        false => (encoding.codec.compress(content, encoding.level)).map(|payload| (payload, Vec::new())),
     };
     let (payload, frames) = compressed.map_err(|error| format!("could not compress object: {error}"))?;
     let no_random = || "could not generate random bytes".to_owned();
-    let (cipher, stored) = match &packing.key {
+    let (cipher, stored) = match &encoding.key {
         None => (None, payload.len()),
         Some((key, _)) => {
             let salt = cipher::salt().ok_or_else(no_random)?;
@@ -132,9 +132,9 @@ pub(crate) fn seal(
         kind,
         name: name.to_owned(),
         bytes: content.len() as u64,
-        hash: known.unwrap_or_else(|| hash(content)),
+        hash: known_hash.unwrap_or_else(|| hash(content)),
         stored: stored as u64,
-        codec: packing.codec,
+        codec: encoding.codec,
         frames,
         cipher,
         about,
@@ -144,7 +144,7 @@ pub(crate) fn seal(
     if line.len() > HEADER_MAX {
         return Err(format!("object header is too long ({})", Size(line.len() as u64)));
     }
-    let payload = match (&packing.key, &header.cipher) {
+    let payload = match (&encoding.key, &header.cipher) {
         (Some((_, key)), Some(cipher)) => {
             cipher::seal(key, &cipher.salt, line.as_bytes(), &payload).ok_or("could not encrypt object")?
         }
@@ -211,8 +211,8 @@ pub(crate) fn open(object: &[u8], key: Option<&Secret>) -> Result<(Header, Vec<u
 mod tests {
     use super::*;
 
-    fn packings() -> [Packing; 4] {
-        let plain = |codec| Packing {
+    fn encodings() -> [Encoding; 4] {
+        let plain = |codec| Encoding {
             codec,
             level: 1,
             key: None,
@@ -222,7 +222,7 @@ mod tests {
             plain(Codec::None),
             plain(Codec::Zstd),
             plain(Codec::Lz4),
-            Packing {
+            Encoding {
                 key,
                 ..plain(Codec::Zstd)
             },
@@ -230,39 +230,39 @@ mod tests {
     }
 
     #[test]
-    fn every_bad_byte_and_every_truncation_is_noticed() {
+    fn detects_every_corrupted_byte_and_truncation() {
         let content: Vec<u8> = (0..400_u32).flat_map(u32::to_le_bytes).collect();
-        for packing in packings() {
-            let key = packing.key.as_ref().map(|(_, key)| key);
+        for encoding in encodings() {
+            let key = encoding.key.as_ref().map(|(_, key)| key);
             let about = BTreeMap::from([("node".to_owned(), "n1".to_owned())]);
-            let object = seal(Kind::Segment, "name", about, &content, None, &packing).expect("seals");
-            let (header, back) = open(&object, key).expect("opens");
-            assert!(back == content && header.name == "name");
+            let object = seal(Kind::Segment, "name", about, &content, None, &encoding).expect("seals");
+            let (header, decoded) = open(&object, key).expect("opens");
+            assert!(decoded == content && header.name == "name");
             for at in 0..object.len() {
                 let mut bad = object.clone();
                 bad[at] ^= 0x10;
                 // Zstandard and LZ4 frames have unused bits, so decoding may succeed. The content must then be
                 // unchanged.
-                if let Ok((header, back)) = open(&bad, key) {
-                    assert!(back == content && header.name == "name", "byte {at} {packing:?}");
+                if let Ok((header, decoded)) = open(&bad, key) {
+                    assert!(decoded == content && header.name == "name", "byte {at} {encoding:?}");
                 }
-                assert!(open(&object[..at], key).is_err(), "truncated to {at} {packing:?}");
+                assert!(open(&object[..at], key).is_err(), "truncated to {at} {encoding:?}");
             }
             let longer = [&object[..], b"x"].concat();
-            assert!(open(&longer, key).is_err(), "a byte more {packing:?}");
+            assert!(open(&longer, key).is_err(), "a byte more {encoding:?}");
         }
     }
 
     #[test]
     fn an_encrypted_object_needs_its_key() {
-        let [.., packing] = packings();
+        let [.., encoding] = encodings();
         let object = seal(
             Kind::Segment,
             "n",
             BTreeMap::new(),
             b"secret rows",
             None,
-            &packing,
+            &encoding,
         )
         .expect("seals");
         assert!(!object.windows(6).any(|window| window == b"secret"));

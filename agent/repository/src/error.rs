@@ -1,7 +1,7 @@
 //! The error type of repository operations.
 
 use crate::encryption::KeyProblem;
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ pub enum Error {
     /// The store did not respond in time.
     #[error(
         "repository \"{repository}\": could not {action} \"{key}\": timed out after {}; check that the \
-         storage is reachable", Span(*.after)
+         storage is reachable", HumanDuration(*.after)
     )]
-    Late {
+    Timeout {
         repository: String,
         action: &'static str,
         key: String,
@@ -32,7 +32,7 @@ pub enum Error {
         "repository \"{repository}\": could not {action} \"{key}\": file system is not responding ({calls} \
          earlier calls are blocked); check that the file server is reachable"
     )]
-    Hangs {
+    Unresponsive {
         repository: String,
         action: &'static str,
         key: String,
@@ -43,7 +43,7 @@ pub enum Error {
     Missing { repository: String, key: String },
     /// The store responds, but does not hold the expected repository.
     #[error("repository \"{repository}\": {why}")]
-    NotThisOne { repository: String, why: String },
+    WrongRepository { repository: String, why: String },
     /// An object failed verification.
     #[error(
         "repository \"{repository}\": object \"{key}\" is damaged: {why}; run \"pgctl backup verify\" \
@@ -60,7 +60,7 @@ pub enum Error {
          Nothing was overwritten; this node's file is saved as \"{quarantine}\". Two servers wrote the same \
          WAL file. Determine which copy is correct before doing anything else."
     )]
-    Different {
+    Conflict {
         repository: String,
         key: String,
         /// The hashes of the stored content and of this node's.
@@ -96,7 +96,7 @@ impl Error {
             Error::Store { source, .. } => {
                 matches!(**source, object_store::Error::Generic { .. }) && !self.is_full()
             }
-            Error::Late { .. } | Error::Hangs { .. } => true,
+            Error::Timeout { .. } | Error::Unresponsive { .. } => true,
             _ => false,
         }
     }
@@ -130,12 +130,12 @@ impl Error {
     pub fn repository(&self) -> Option<&str> {
         match self {
             Error::Store { repository, .. }
-            | Error::Late { repository, .. }
-            | Error::Hangs { repository, .. }
+            | Error::Timeout { repository, .. }
+            | Error::Unresponsive { repository, .. }
             | Error::Missing { repository, .. }
-            | Error::NotThisOne { repository, .. }
+            | Error::WrongRepository { repository, .. }
             | Error::Damaged { repository, .. }
-            | Error::Different { repository, .. }
+            | Error::Conflict { repository, .. }
             | Error::Config { repository, .. }
             | Error::KeyRejected { repository, .. }
             | Error::Key { repository, .. } => Some(repository),

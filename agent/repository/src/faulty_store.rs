@@ -20,36 +20,36 @@ use std::time::Duration;
 pub(crate) struct FaultyStore {
     inner: Arc<InMemory>,
     /// Counts down the calls until the crash. All stores of one client share it.
-    left: Arc<AtomicU64>,
+    calls_left: Arc<AtomicU64>,
     /// Whether the call that crashes still takes effect.
-    effect: bool,
+    takes_effect: bool,
     /// Determines how often each call yields. Zero disables the shuffling.
-    order: AtomicU64,
+    rng_state: AtomicU64,
     /// No call ever returns.
     hangs: bool,
     /// The latency of each call, and of each entry in a listing.
-    takes: (Duration, Duration),
+    latency: (Duration, Duration),
 }
 
 impl FaultyStore {
     /// Returns a store that fails from its `calls`th call on.
-    pub(crate) fn broken_after(inner: &Arc<InMemory>, calls: u64, effect: bool) -> Arc<FaultyStore> {
-        FaultyStore::broken_with(inner, &Arc::new(AtomicU64::new(calls)), effect)
+    pub(crate) fn crashing_after(inner: &Arc<InMemory>, calls: u64, takes_effect: bool) -> Arc<FaultyStore> {
+        FaultyStore::crashing_with_counter(inner, &Arc::new(AtomicU64::new(calls)), takes_effect)
     }
 
-    /// Like `broken_after`, with a countdown that is shared between stores.
-    pub(crate) fn broken_with(
+    /// Like `crashing_after`, with a countdown that is shared between stores.
+    pub(crate) fn crashing_with_counter(
         inner: &Arc<InMemory>,
-        left: &Arc<AtomicU64>,
-        effect: bool,
+        calls_left: &Arc<AtomicU64>,
+        takes_effect: bool,
     ) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
             inner: Arc::clone(inner),
-            left: Arc::clone(left),
-            effect,
-            order: AtomicU64::new(0),
+            calls_left: Arc::clone(calls_left),
+            takes_effect,
+            rng_state: AtomicU64::new(0),
             hangs: false,
-            takes: Default::default(),
+            latency: Default::default(),
         })
     }
 
@@ -57,11 +57,11 @@ impl FaultyStore {
     pub(crate) fn hung(inner: &Arc<InMemory>) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
             inner: Arc::clone(inner),
-            left: Arc::new(AtomicU64::new(u64::MAX)),
-            effect: false,
-            order: AtomicU64::new(0),
+            calls_left: Arc::new(AtomicU64::new(u64::MAX)),
+            takes_effect: false,
+            rng_state: AtomicU64::new(0),
             hangs: true,
-            takes: Default::default(),
+            latency: Default::default(),
         })
     }
 
@@ -69,23 +69,23 @@ impl FaultyStore {
     pub(crate) fn shuffled(inner: &Arc<InMemory>, seed: u64) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
             inner: Arc::clone(inner),
-            left: Arc::new(AtomicU64::new(u64::MAX)),
-            effect: false,
-            order: AtomicU64::new(seed | 1),
+            calls_left: Arc::new(AtomicU64::new(u64::MAX)),
+            takes_effect: false,
+            rng_state: AtomicU64::new(seed | 1),
             hangs: false,
-            takes: Default::default(),
+            latency: Default::default(),
         })
     }
 
     /// Returns a store that never fails, and delays each read or write and each listed entry.
-    pub(crate) fn slow(inner: &Arc<InMemory>, call: Duration, listed: Duration) -> Arc<FaultyStore> {
+    pub(crate) fn slow(inner: &Arc<InMemory>, call_latency: Duration, list_latency: Duration) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
             inner: Arc::clone(inner),
-            left: Arc::new(AtomicU64::new(u64::MAX)),
-            effect: false,
-            order: AtomicU64::new(0),
+            calls_left: Arc::new(AtomicU64::new(u64::MAX)),
+            takes_effect: false,
+            rng_state: AtomicU64::new(0),
             hangs: false,
-            takes: (call, listed),
+            latency: (call_latency, list_latency),
         })
     }
 
@@ -98,33 +98,33 @@ impl FaultyStore {
 
     /// Decrements the countdown and returns its previous value.
     fn count_down(&self) -> u64 {
-        let count = |left: u64| Some(left.saturating_sub(1));
-        self.left
+        let count = |calls_left: u64| Some(calls_left.saturating_sub(1));
+        self.calls_left
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, count)
             .unwrap_or(0)
     }
 
     /// Applies the delays. Returns whether this call succeeds, and whether it takes effect.
-    async fn call(&self) -> (bool, bool) {
+    async fn next_outcome(&self) -> (bool, bool) {
         if self.hangs {
             std::future::pending::<()>().await;
         }
-        if !self.takes.0.is_zero() {
-            tokio::time::sleep(self.takes.0).await;
+        if !self.latency.0.is_zero() {
+            tokio::time::sleep(self.latency.0).await;
         }
-        let order = self.order.load(Ordering::Relaxed);
-        if order != 0 {
-            let next = order
+        let rng_state = self.rng_state.load(Ordering::Relaxed);
+        if rng_state != 0 {
+            let next = rng_state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
-            self.order.store(next, Ordering::Relaxed);
+            self.rng_state.store(next, Ordering::Relaxed);
             for _ in 0..(next >> 33) % 8 {
                 tokio::task::yield_now().await;
             }
         }
         match self.count_down() {
             0 => (false, false),
-            1 => (false, self.effect),
+            1 => (false, self.takes_effect),
             _ => (true, true),
         }
     }
@@ -139,13 +139,13 @@ impl fmt::Display for FaultyStore {
 #[async_trait]
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, location: &Path, payload: PutPayload, opts: PutOptions) -> Result<PutResult> {
-        let (well, effect) = self.call().await;
-        let done = if effect {
+        let (succeeds, takes_effect) = self.next_outcome().await;
+        let result = if takes_effect {
             self.inner.put_opts(location, payload, opts).await
         } else {
             Err(FaultyStore::killed())
         };
-        if well { done } else { Err(FaultyStore::killed()) }
+        if succeeds { result } else { Err(FaultyStore::killed()) }
     }
 
     async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
@@ -153,7 +153,7 @@ impl ObjectStore for FaultyStore {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        match self.call().await {
+        match self.next_outcome().await {
             (true, _) => self.inner.get_opts(location, options).await,
             _ => Err(FaultyStore::killed()),
         }
@@ -164,16 +164,16 @@ impl ObjectStore for FaultyStore {
         if self.hangs {
             return futures::stream::pending().boxed();
         }
-        let (left, effect) = (self.count_down(), self.effect);
+        let (calls_left, takes_effect) = (self.count_down(), self.takes_effect);
         locations
             .then(move |location| {
                 let inner = Arc::clone(&inner);
                 async move {
                     let location = location?;
-                    if left > 1 || (left == 1 && effect) {
+                    if calls_left > 1 || (calls_left == 1 && takes_effect) {
                         inner.delete(&location).await?;
                     }
-                    if left > 1 {
+                    if calls_left > 1 {
                         Ok(location)
                     } else {
                         Err(FaultyStore::killed())
@@ -188,21 +188,21 @@ impl ObjectStore for FaultyStore {
             return futures::stream::pending().boxed();
         }
         if self.count_down() > 1 {
-            let (listed, takes) = (self.inner.list(prefix), self.takes.1);
-            if takes.is_zero() {
+            let (listed, latency) = (self.inner.list(prefix), self.latency.1);
+            if latency.is_zero() {
                 return listed;
             }
-            let slowly = listed.then(move |meta| async move {
-                tokio::time::sleep(takes).await;
+            let delayed = listed.then(move |meta| async move {
+                tokio::time::sleep(latency).await;
                 meta
             });
-            return slowly.boxed();
+            return delayed.boxed();
         }
         futures::stream::once(async { Err(FaultyStore::killed()) }).boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        match self.call().await {
+        match self.next_outcome().await {
             (true, _) => self.inner.list_with_delimiter(prefix).await,
             _ => Err(FaultyStore::killed()),
         }

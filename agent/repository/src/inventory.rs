@@ -1,10 +1,10 @@
 //! The inventory of archived WAL: which segments exist, which are missing, and which belong to a timeline history.
 
-use crate::catalogue::Catalogue;
+use crate::backup_metadata::BackupMetadata;
 use crate::envelope::HEADER_MAX;
 use crate::error::Error;
-use crate::given_up::{GivenUp, given_up};
-use crate::layout::Line;
+use crate::discarded_wal::{DiscardedWal, discarded_wal_records};
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::wal_name::{Segment, WalName};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// PostgreSQL's default segment size, used if no archived segment shows another.
-const SEGMENT_BYTES: u64 = 16 << 20;
+const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The archived WAL of one incarnation in one repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,16 +30,16 @@ pub struct Inventory {
     /// The total stored size of the segments.
     pub stored_bytes: u64,
     /// The ranges that retention has deleted. They do not count as gaps.
-    pub expired: Vec<Span>,
+    pub expired: Vec<SegmentRange>,
     /// The segments that nodes discarded without archiving. They are permanently missing.
-    pub given_up: Vec<GivenUp>,
+    pub discarded: Vec<DiscardedWal>,
     /// The keys of damaged records of discarded WAL.
-    pub damaged_notes: Vec<String>,
+    pub damaged_discard_records: Vec<String>,
 }
 
 /// A gap in the WAL archive: consecutive segments that should exist but do not.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Hole {
+pub struct WalGap {
     pub timeline: TimelineId,
     /// The name of the first missing segment. `last` is inclusive.
     pub first: String,
@@ -56,36 +56,36 @@ pub struct Hole {
 
 /// An inclusive range of segment numbers on one timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct SegmentRange {
     pub timeline: TimelineId,
     pub first: u64,
     pub last: u64,
 }
 
-impl Span {
+impl SegmentRange {
     /// Returns the parts of this range that `others` do not cover.
     #[must_use]
-    pub fn without(self, others: &[Span]) -> Vec<Span> {
-        let mut left = vec![self];
+    pub fn without(self, others: &[SegmentRange]) -> Vec<SegmentRange> {
+        let mut remaining = vec![self];
         for other in others.iter().filter(|other| other.timeline == self.timeline) {
             let mut pieces = Vec::new();
-            for piece in left {
+            for piece in remaining {
                 if other.last < piece.first || other.first > piece.last {
                     pieces.push(piece);
                     continue;
                 }
                 if other.first > piece.first {
                     let last = other.first - 1;
-                    pieces.push(Span { last, ..piece });
+                    pieces.push(SegmentRange { last, ..piece });
                 }
                 if other.last < piece.last {
                     let first = other.last + 1;
-                    pieces.push(Span { first, ..piece });
+                    pieces.push(SegmentRange { first, ..piece });
                 }
             }
-            left = pieces;
+            remaining = pieces;
         }
-        left
+        remaining
     }
 
     #[must_use]
@@ -95,12 +95,12 @@ impl Span {
 }
 
 /// Groups the ascending segment `numbers` of one timeline into ranges.
-pub(crate) fn spans_of(timeline: TimelineId, numbers: impl IntoIterator<Item = u64>) -> Vec<Span> {
-    let mut spans: Vec<Span> = Vec::new();
+pub(crate) fn ranges_from_numbers(timeline: TimelineId, numbers: impl IntoIterator<Item = u64>) -> Vec<SegmentRange> {
+    let mut spans: Vec<SegmentRange> = Vec::new();
     for number in numbers {
         match spans.last_mut() {
             Some(span) if span.last.checked_add(1) == Some(number) => span.last = number,
-            _ => spans.push(Span {
+            _ => spans.push(SegmentRange {
                 timeline,
                 first: number,
                 last: number,
@@ -114,10 +114,10 @@ pub(crate) fn spans_of(timeline: TimelineId, numbers: impl IntoIterator<Item = u
 ///
 /// # Errors
 /// Fails if the listing fails or a history file cannot be read.
-pub async fn inventory(repository: &Repository, line: &Line) -> Result<Inventory, Error> {
+pub async fn inventory(repository: &Repository, incarnation: &IncarnationKey) -> Result<Inventory, Error> {
     let mut names = Vec::new();
     let mut samples = Vec::new();
-    for listed in repository.list(&line.wal()).await? {
+    for listed in repository.list(&incarnation.wal()).await? {
         let name = listed.key.rsplit('/').next().unwrap_or_default();
         if let Some(segment) = Segment::parse(name) {
             names.push((segment, listed.modified_ms, listed.bytes));
@@ -126,8 +126,8 @@ pub async fn inventory(repository: &Repository, line: &Line) -> Result<Inventory
             }
         }
     }
-    let segment_bytes = segment_bytes(repository, &samples).await?;
-    let mut found = without_segments(repository, line, segment_bytes).await?;
+    let segment_bytes = detect_segment_bytes(repository, &samples).await?;
+    let mut found = without_segments(repository, incarnation, segment_bytes).await?;
     for (segment, modified_ms, bytes) in names {
         found.insert(segment, modified_ms, bytes);
     }
@@ -137,23 +137,23 @@ pub async fn inventory(repository: &Repository, line: &Line) -> Result<Inventory
 /// Returns an inventory with the histories and the records of expired and discarded WAL, but no segments.
 pub(crate) async fn without_segments(
     repository: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
     segment_bytes: u64,
 ) -> Result<Inventory, Error> {
     if !segment_bytes.is_power_of_two() || !(1 << 20..=1 << 30).contains(&segment_bytes) {
         let why = format!("invalid WAL segment size: {segment_bytes} bytes");
-        return Err(repository.damaged(&line.wal(), why));
+        return Err(repository.damaged(&incarnation.wal(), why));
     }
     let mut found = Inventory {
         segment_bytes,
         ..Inventory::default()
     };
-    found.expired = crate::expiry::expired_wal(repository, line).await?;
-    (found.given_up, found.damaged_notes) = given_up(repository, line).await?;
-    for listed in repository.list(&line.histories()).await? {
+    found.expired = crate::expiry::expired_wal(repository, incarnation).await?;
+    (found.discarded, found.damaged_discard_records) = discarded_wal_records(repository, incarnation).await?;
+    for listed in repository.list(&incarnation.histories()).await? {
         let name = listed.key.rsplit('/').next().unwrap_or_default();
         if let Some(WalName::History(timeline)) = WalName::parse(name) {
-            let fetched = repository.get_wal(line, WalName::History(timeline)).await?;
+            let fetched = repository.get_wal(incarnation, WalName::History(timeline)).await?;
             let text = String::from_utf8_lossy(&fetched.content);
             let history = TimelineHistory::parse(timeline, &text)
                 .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
@@ -164,7 +164,7 @@ pub(crate) async fn without_segments(
 }
 
 /// Reads the segment size from the header of one of the sample objects.
-async fn segment_bytes(repository: &Repository, samples: &[String]) -> Result<u64, Error> {
+async fn detect_segment_bytes(repository: &Repository, samples: &[String]) -> Result<u64, Error> {
     // Start with the newest, because retention may be deleting the oldest.
     for key in samples.iter().rev() {
         match repository.header(key).await {
@@ -173,18 +173,18 @@ async fn segment_bytes(repository: &Repository, samples: &[String]) -> Result<u6
             Err(error) => return Err(error),
         }
     }
-    Ok(SEGMENT_BYTES)
+    Ok(DEFAULT_SEGMENT_BYTES)
 }
 
 impl Inventory {
     /// Returns the number of the segment that contains `lsn`.
     #[must_use]
-    pub fn number_of(&self, lsn: Lsn) -> u64 {
+    pub fn segment_number(&self, lsn: Lsn) -> u64 {
         lsn.0 / self.segment_bytes.max(1)
     }
 
     #[must_use]
-    pub fn name_of(&self, timeline: TimelineId, number: u64) -> String {
+    pub fn segment_name(&self, timeline: TimelineId, number: u64) -> String {
         Segment::numbered(timeline, number, self.segment_bytes.max(1)).to_string()
     }
 
@@ -193,7 +193,7 @@ impl Inventory {
     pub fn has(&self, timeline: TimelineId, number: u64) -> bool {
         self.segments
             .get(&timeline)
-            .is_some_and(|there| there.contains(&number))
+            .is_some_and(|archived| archived.contains(&number))
     }
 
     /// Returns every timeline that has segments or a history file, or is an ancestor in one.
@@ -226,10 +226,10 @@ impl Inventory {
         }
     }
 
-    pub(crate) fn forget(&mut self, timeline: TimelineId, number: u64) {
-        if let Some(there) = self.segments.get_mut(&timeline) {
-            there.remove(&number);
-            if there.is_empty() {
+    pub(crate) fn remove_segment(&mut self, timeline: TimelineId, number: u64) {
+        if let Some(archived) = self.segments.get_mut(&timeline) {
+            archived.remove(&number);
+            if archived.is_empty() {
                 self.segments.remove(&timeline);
             }
         }
@@ -248,85 +248,85 @@ impl Inventory {
 
     /// Returns the gaps between the oldest and the newest known WAL, on every timeline.
     #[must_use]
-    pub fn holes(&self) -> Vec<Hole> {
-        let gaps = self.unexpected_gaps().into_iter();
-        gaps.map(|gap| self.hole(gap.timeline, gap.first, gap.last))
+    pub fn wal_gaps(&self) -> Vec<WalGap> {
+        let gaps = self.unexpected_missing_ranges().into_iter();
+        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
             .collect()
     }
 
-    /// [`Inventory::holes`] without the WAL that was written before archiving was enabled.
+    /// [`Inventory::wal_gaps`] without the WAL that was written before archiving was enabled.
     #[must_use]
-    pub fn holes_to_report(&self, backups: &[Catalogue]) -> Vec<Hole> {
-        let gaps = self.gaps_to_report(backups.iter());
-        gaps.map(|gap| self.hole(gap.timeline, gap.first, gap.last))
+    pub fn reportable_gaps(&self, backups: &[BackupMetadata]) -> Vec<WalGap> {
+        let gaps = self.reportable_missing_ranges(backups.iter());
+        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
             .collect()
     }
 
     /// Timeline histories also describe WAL that is older than every segment and backup. No restore can need it.
-    pub(crate) fn gaps_to_report<'a>(
+    pub(crate) fn reportable_missing_ranges<'a>(
         &self,
-        backups: impl Iterator<Item = &'a Catalogue>,
-    ) -> impl Iterator<Item = Span> {
+        backups: impl Iterator<Item = &'a BackupMetadata>,
+    ) -> impl Iterator<Item = SegmentRange> {
         let segments = self
             .segments
             .values()
             .filter_map(|numbers| numbers.first().copied());
         let oldest = segments
-            .chain(backups.map(|backup| self.number_of(backup.start)))
+            .chain(backups.map(|backup| self.segment_number(backup.start)))
             .min();
-        self.unexpected_gaps().into_iter().filter(move |gap| {
+        self.unexpected_missing_ranges().into_iter().filter(move |gap| {
             oldest.is_some_and(|oldest| gap.last >= oldest)
-                || self.hole(gap.timeline, gap.first, gap.last).given_up.is_some()
+                || self.describe_gap(gap.timeline, gap.first, gap.last).given_up.is_some()
         })
     }
 
-    /// Like [`Inventory::holes`], as ranges of segment numbers.
-    pub(crate) fn unexpected_gaps(&self) -> Vec<Span> {
-        let mut holes = Vec::new();
+    /// Like [`Inventory::wal_gaps`], as ranges of segment numbers.
+    pub(crate) fn unexpected_missing_ranges(&self) -> Vec<SegmentRange> {
+        let mut unexpected = Vec::new();
         for timeline in self.timelines() {
-            let there = self.segments.get(&timeline);
+            let archived = self.segments.get(&timeline);
             // If a later timeline forked from this one, all segments before the fork must exist.
-            let left = self
+            let before_forks = self
                 .histories
                 .values()
-                .filter_map(parent)
-                .filter(|(of, _)| *of == timeline)
-                .filter_map(|(_, end)| self.number_of(end).checked_sub(1));
-            let last = left.chain(there.and_then(|there| there.last().copied())).max();
-            let begun = self.histories.get(&timeline).and_then(parent);
-            let first = match begun {
-                Some((_, at)) => Some(self.number_of(at)),
-                None => there.and_then(|there| there.first().copied()),
+                .filter_map(parent_fork)
+                .filter(|(parent_timeline, _)| *parent_timeline == timeline)
+                .filter_map(|(_, end)| self.segment_number(end).checked_sub(1));
+            let last = before_forks.chain(archived.and_then(|archived| archived.last().copied())).max();
+            let fork = self.histories.get(&timeline).and_then(parent_fork);
+            let first = match fork {
+                Some((_, at)) => Some(self.segment_number(at)),
+                None => archived.and_then(|archived| archived.first().copied()),
             };
             if let (Some(first), Some(last)) = (first, last) {
-                let gaps = self.gaps(Span {
+                let gaps = self.missing_ranges(SegmentRange {
                     timeline,
                     first,
                     last,
                 });
-                holes.extend(gaps.into_iter().flat_map(|gap| gap.without(&self.expired)));
+                unexpected.extend(gaps.into_iter().flat_map(|gap| gap.without(&self.expired)));
             }
         }
-        holes
+        unexpected
     }
 
     /// Returns the gaps within `span`, including segments that retention has deleted.
     #[must_use]
-    pub fn missing(&self, span: Span) -> Vec<Hole> {
-        let gaps = self.gaps(span).into_iter();
-        gaps.map(|gap| self.hole(gap.timeline, gap.first, gap.last))
+    pub fn gaps_in(&self, span: SegmentRange) -> Vec<WalGap> {
+        let gaps = self.missing_ranges(span).into_iter();
+        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
             .collect()
     }
 
-    pub(crate) fn gaps(&self, span: Span) -> Vec<Span> {
+    pub(crate) fn missing_ranges(&self, span: SegmentRange) -> Vec<SegmentRange> {
         let mut gaps = Vec::new();
-        let nothing = BTreeSet::new();
-        let there = self.segments.get(&span.timeline).unwrap_or(&nothing);
+        let empty = BTreeSet::new();
+        let archived = self.segments.get(&span.timeline).unwrap_or(&empty);
         let mut expected = span.first;
-        let inside = there.range(span.first..=span.last.max(span.first));
+        let inside = archived.range(span.first..=span.last.max(span.first));
         for next in inside.copied().chain([span.last.saturating_add(1)]) {
             if next > expected {
-                gaps.push(Span {
+                gaps.push(SegmentRange {
                     timeline: span.timeline,
                     first: expected,
                     last: next - 1,
@@ -337,56 +337,56 @@ impl Inventory {
         gaps
     }
 
-    fn hole(&self, timeline: TimelineId, first: u64, last: u64) -> Hole {
+    fn describe_gap(&self, timeline: TimelineId, first: u64, last: u64) -> WalGap {
         let written = |number: Option<u64>| self.written_ms.get(&(timeline, number?)).copied();
-        Hole {
+        WalGap {
             timeline,
-            first: self.name_of(timeline, first),
-            last: self.name_of(timeline, last),
+            first: self.segment_name(timeline, first),
+            last: self.segment_name(timeline, last),
             segments: last - first + 1,
             given_up: self
-                .given_up_in(timeline, first, last)
-                .or_else(|| self.perhaps_given_up()),
+                .discard_reason(timeline, first, last)
+                .or_else(|| self.possible_discard_reason()),
             after_ms: written(first.checked_sub(1)),
             before_ms: written(last.checked_add(1)),
         }
     }
 
-    fn given_up_in(&self, timeline: TimelineId, first: u64, last: u64) -> Option<String> {
-        let span = Span {
+    fn discard_reason(&self, timeline: TimelineId, first: u64, last: u64) -> Option<String> {
+        let span = SegmentRange {
             timeline,
             first,
             last,
         };
         let bytes = self.segment_bytes.max(1);
-        let named = |name: &String| {
+        let is_in_range = |name: &String| {
             let segment = Segment::parse(name);
             segment.is_some_and(|segment| span.contains(segment.timeline, segment.number(bytes)))
         };
-        let one = self.given_up.iter().find(|one| one.segments.iter().any(named))?;
-        Some(format!("discarded by {}: {}", one.node, one.why))
+        let record = self.discarded.iter().find(|record| record.segments.iter().any(is_in_range))?;
+        Some(format!("discarded by {}: {}", record.node, record.why))
     }
 
-    fn perhaps_given_up(&self) -> Option<String> {
-        let note = self.damaged_notes.first()?;
+    fn possible_discard_reason(&self) -> Option<String> {
+        let record_key = self.damaged_discard_records.first()?;
         Some(format!(
-            "possibly discarded: the record of discarded WAL \"{note}\" is damaged"
+            "possibly discarded: the record of discarded WAL \"{record_key}\" is damaged"
         ))
     }
 
     /// Returns whether a node discarded the segment without archiving it.
-    pub(crate) fn was_given_up(&self, timeline: TimelineId, number: u64) -> bool {
-        self.given_up_in(timeline, number, number).is_some()
+    pub(crate) fn was_discarded(&self, timeline: TimelineId, number: u64) -> bool {
+        self.discard_reason(timeline, number, number).is_some()
     }
 
     /// Returns the segment ranges that recovery replays from `start` on timeline `from` to the end of timeline `to`,
     /// oldest first. The last range ends at `u64::MAX`. Returns `None` if `to` does not descend from that position.
     #[must_use]
-    pub fn line_of(&self, from: TimelineId, start: Lsn, to: TimelineId) -> Option<Vec<Span>> {
-        let mut first = self.number_of(start);
+    pub fn recovery_ranges(&self, from: TimelineId, start: Lsn, to: TimelineId) -> Option<Vec<SegmentRange>> {
+        let mut first = self.segment_number(start);
         if from == to {
             let last = u64::MAX;
-            return Some(vec![Span {
+            return Some(vec![SegmentRange {
                 timeline: to,
                 first,
                 last,
@@ -402,18 +402,18 @@ impl Inventory {
         }
         let mut spans = Vec::new();
         for switch in &history.switches[begin..] {
-            let left = self.number_of(switch.end);
+            let fork_segment = self.segment_number(switch.end);
             // The segment that contains a fork is read from the next timeline, which begins with a copy of it.
-            if left > first {
-                spans.push(Span {
+            if fork_segment > first {
+                spans.push(SegmentRange {
                     timeline: switch.timeline,
                     first,
-                    last: left - 1,
+                    last: fork_segment - 1,
                 });
-                first = left;
+                first = fork_segment;
             }
         }
-        spans.push(Span {
+        spans.push(SegmentRange {
             timeline: to,
             first,
             last: u64::MAX,
@@ -424,17 +424,17 @@ impl Inventory {
     /// Finds a substitute for an unarchived segment of `timeline` that contains a fork. A child timeline begins with a
     /// copy of that segment, which is valid up to the fork. Returns the child timeline and the fork LSN.
     #[must_use]
-    pub fn copy_of(&self, timeline: TimelineId, number: u64) -> Option<(TimelineId, Lsn)> {
+    pub fn fork_segment_copy(&self, timeline: TimelineId, number: u64) -> Option<(TimelineId, Lsn)> {
         let later = self.histories.values().filter(|later| later.timeline != timeline);
-        let left = later.filter_map(|later| Some((later.timeline, later.end_of(timeline)?)));
-        let left = left.filter(|(later, end)| self.number_of(*end) == number && self.has(*later, number));
-        left.filter(|_| !self.has(timeline, number))
+        let forks = later.filter_map(|later| Some((later.timeline, later.end_of(timeline)?)));
+        let forks = forks.filter(|(later, end)| self.segment_number(*end) == number && self.has(*later, number));
+        forks.filter(|_| !self.has(timeline, number))
             .max_by_key(|(_, end)| *end)
     }
 
     /// Returns the last segment of `spans` before the first gap, or `None` if the first segment is missing.
     #[must_use]
-    pub fn reach(&self, spans: &[Span]) -> Option<(TimelineId, u64)> {
+    pub fn last_reachable_segment(&self, spans: &[SegmentRange]) -> Option<(TimelineId, u64)> {
         let mut reached = None;
         for span in spans {
             let mut number = span.first;
@@ -451,7 +451,7 @@ impl Inventory {
 }
 
 /// Returns the parent of the history's timeline, and the LSN of the fork.
-fn parent(history: &TimelineHistory) -> Option<(TimelineId, Lsn)> {
+fn parent_fork(history: &TimelineHistory) -> Option<(TimelineId, Lsn)> {
     history
         .switches
         .last()
@@ -465,7 +465,7 @@ pub(crate) mod tests {
 
     pub(crate) const MIB: u64 = 1 << 20;
 
-    pub(crate) fn made_of(
+    pub(crate) fn inventory_with(
         segments: &[(u32, std::ops::RangeInclusive<u64>)],
         histories: &[(u32, &[(u32, u64)])],
     ) -> Inventory {
@@ -474,8 +474,8 @@ pub(crate) mod tests {
             ..Inventory::default()
         };
         for (timeline, range) in segments {
-            let there = inventory.segments.entry(TimelineId(*timeline)).or_default();
-            there.extend(range.clone());
+            let archived = inventory.segments.entry(TimelineId(*timeline)).or_default();
+            archived.extend(range.clone());
         }
         for (timeline, switches) in histories {
             let switches = switches.iter().map(|(timeline, end)| TimelineSwitch {
@@ -488,82 +488,82 @@ pub(crate) mod tests {
         inventory
     }
 
-    fn shown(holes: &[Hole]) -> Vec<(u32, u64)> {
+    fn gap_sizes(holes: &[WalGap]) -> Vec<(u32, u64)> {
         holes
             .iter()
-            .map(|hole| (hole.timeline.0, hole.segments))
+            .map(|describe_gap| (describe_gap.timeline.0, describe_gap.segments))
             .collect()
     }
 
     #[test]
-    fn a_failover_that_left_segments_behind_shows_as_a_hole() {
+    fn unarchived_segments_before_failover_are_a_gap() {
         // The old primary archived up to segment 6, and the new timeline begins in the middle of segment 10.
         let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
-        let inventory = made_of(&[(1, 3..=6), (2, 10..=12)], &[(2, history)]);
-        let holes = inventory.holes();
-        assert_eq!(shown(&holes), [(1, 3)]);
-        assert_eq!(holes[0].first, inventory.name_of(TimelineId(1), 7));
-        assert_eq!(holes[0].last, inventory.name_of(TimelineId(1), 9));
+        let inventory = inventory_with(&[(1, 3..=6), (2, 10..=12)], &[(2, history)]);
+        let gaps = inventory.wal_gaps();
+        assert_eq!(gap_sizes(&gaps), [(1, 3)]);
+        assert_eq!(gaps[0].first, inventory.segment_name(TimelineId(1), 7));
+        assert_eq!(gaps[0].last, inventory.segment_name(TimelineId(1), 9));
     }
 
     #[test]
-    fn the_segment_in_which_a_timeline_was_left_is_not_missed() {
+    fn fork_segment_is_not_a_gap_on_old_timeline() {
         for end in [10 * MIB, 10 * MIB + 1, 11 * MIB - 1] {
             let history: &[(u32, u64)] = &[(1, end)];
-            let inventory = made_of(&[(1, 3..=9), (2, 10..=12)], &[(2, history)]);
-            assert_eq!(shown(&inventory.holes()), [], "left at {end}");
+            let inventory = inventory_with(&[(1, 3..=9), (2, 10..=12)], &[(2, history)]);
+            assert_eq!(gap_sizes(&inventory.wal_gaps()), [], "left at {end}");
         }
     }
 
     #[test]
-    fn holes_in_the_middle_and_at_the_beginning_of_a_timeline_are_found() {
+    fn finds_gaps_at_start_and_middle_of_timeline() {
         let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
-        let inventory = made_of(&[(1, 3..=4), (1, 6..=9), (2, 12..=12)], &[(2, history)]);
-        assert_eq!(shown(&inventory.holes()), [(1, 1), (2, 2)]);
-        let nothing = made_of(&[], &[(2, history)]);
-        assert_eq!(shown(&nothing.holes()), [], "no segment is known to have existed");
-        let all_gone = made_of(&[(2, 10..=10)], &[(2, history)]);
-        assert_eq!(shown(&all_gone.holes()), [], "the parent was never archived");
+        let inventory = inventory_with(&[(1, 3..=4), (1, 6..=9), (2, 12..=12)], &[(2, history)]);
+        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(1, 1), (2, 2)]);
+        let empty = inventory_with(&[], &[(2, history)]);
+        assert_eq!(gap_sizes(&empty.wal_gaps()), [], "no segment is known to have existed");
+        let all_gone = inventory_with(&[(2, 10..=10)], &[(2, history)]);
+        assert_eq!(gap_sizes(&all_gone.wal_gaps()), [], "the parent was never archived");
     }
 
     #[test]
     fn wal_from_before_archiving_is_reported_only_if_a_backup_needs_it() {
-        let inventory = made_of(&[(5, 7..=8), (5, 10..=10)], &[(5, &[(1, MIB)])]);
-        assert_eq!(shown(&inventory.holes_to_report(&[])), [(5, 1)]);
-        let mut backup = crate::catalogue::tests::entry("old", 5, 0, 0, 0);
+        let inventory = inventory_with(&[(5, 7..=8), (5, 10..=10)], &[(5, &[(1, MIB)])]);
+        assert_eq!(gap_sizes(&inventory.reportable_gaps(&[])), [(5, 1)]);
+        let mut backup = crate::backup_metadata::tests::entry("old", 5, 0, 0, 0);
         backup.start = Lsn(6 * MIB);
-        assert_eq!(shown(&inventory.holes_to_report(&[backup])), [(5, 6), (5, 1)]);
+        assert_eq!(gap_sizes(&inventory.reportable_gaps(&[backup])), [(5, 6), (5, 1)]);
     }
 
     #[test]
-    fn what_retention_deleted_is_no_hole() {
+    fn expired_wal_is_not_a_gap() {
         let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
-        let mut inventory = made_of(&[(1, 3..=4), (2, 16..=17), (2, 20..=22)], &[(2, history)]);
-        assert_eq!(shown(&inventory.holes()), [(1, 5), (2, 6), (2, 2)]);
-        let span = |timeline, first, last| Span {
+        let mut inventory = inventory_with(&[(1, 3..=4), (2, 16..=17), (2, 20..=22)], &[(2, history)]);
+        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(1, 5), (2, 6), (2, 2)]);
+        let span = |timeline, first, last| SegmentRange {
             timeline: TimelineId(timeline),
             first,
             last,
         };
         inventory.expired = vec![span(1, 1, 9), span(2, 10, 12), span(2, 14, 15), span(3, 1, 99)];
-        assert_eq!(shown(&inventory.holes()), [(2, 1), (2, 2)]);
+        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(2, 1), (2, 2)]);
         let own = span(2, 10, 22);
         assert_eq!(
-            inventory.missing(own).len(),
+            inventory.gaps_in(own).len(),
             2,
             "a restore still lacks these segments"
         );
     }
 
     #[test]
-    fn a_line_goes_from_timeline_to_timeline() {
+    fn recovery_ranges_follow_timeline_history() {
         let third: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 10 * MIB + 9)];
         let second: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
-        let inventory = made_of(&[(1, 3..=9), (3, 10..=14)], &[(2, second), (3, third)]);
+        let inventory = inventory_with(&[(1, 3..=9), (3, 10..=14)], &[(2, second), (3, third)]);
         let spans = inventory
-            .line_of(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
+            .recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
             .expect("a recovery path");
-        let span = |timeline, first, last| Span {
+        let span = |timeline, first, last| SegmentRange {
             timeline: TimelineId(timeline),
             first,
             last,
@@ -573,25 +573,25 @@ pub(crate) mod tests {
             [span(1, 4, 9), span(3, 10, u64::MAX)],
             "timeline 2 has no segment of its own"
         );
-        assert_eq!(inventory.reach(&spans), Some((TimelineId(3), 14)));
+        assert_eq!(inventory.last_reachable_segment(&spans), Some((TimelineId(3), 14)));
         assert_eq!(
-            inventory.line_of(TimelineId(1), Lsn(11 * MIB), TimelineId(3)),
+            inventory.recovery_ranges(TimelineId(1), Lsn(11 * MIB), TimelineId(3)),
             None,
             "the fork precedes that LSN"
         );
-        assert_eq!(inventory.line_of(TimelineId(4), Lsn(0), TimelineId(3)), None);
+        assert_eq!(inventory.recovery_ranges(TimelineId(4), Lsn(0), TimelineId(3)), None);
         // A restore that targeted timeline 2, but ended before that timeline begins.
         let back: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 6 * MIB + 5)];
-        let restored = made_of(&[], &[(2, second), (3, back)]);
+        let restored = inventory_with(&[], &[(2, second), (3, back)]);
         assert_eq!(
-            restored.line_of(TimelineId(1), Lsn(4 * MIB), TimelineId(3)),
+            restored.recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3)),
             Some(vec![span(1, 4, 5), span(3, 6, u64::MAX)])
         );
-        assert_eq!(restored.line_of(TimelineId(1), Lsn(7 * MIB), TimelineId(3)), None);
-        let holed = made_of(&[(1, 4..=5), (1, 7..=9), (3, 10..=14)], &[(3, third)]);
-        let spans = holed
-            .line_of(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
+        assert_eq!(restored.recovery_ranges(TimelineId(1), Lsn(7 * MIB), TimelineId(3)), None);
+        let with_gap = inventory_with(&[(1, 4..=5), (1, 7..=9), (3, 10..=14)], &[(3, third)]);
+        let spans = with_gap
+            .recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
             .expect("a recovery path");
-        assert_eq!(holed.reach(&spans), Some((TimelineId(1), 5)));
+        assert_eq!(with_gap.last_reachable_segment(&spans), Some((TimelineId(1), 5)));
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::cipher::Secret;
 use crate::config::RepositoryConfig;
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use serde::{Deserialize, Serialize};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -10,9 +10,9 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 /// The length of the suffix after the backup ID in a data key's name: a dash and 16 hexadecimal digits.
-const KEY_SUFFIX: usize = 17;
+const KEY_SUFFIX_LEN: usize = 17;
 
-const COMMAND_WITHIN: Duration = Duration::from_secs(30);
+const KEY_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A data key as stored in the repository.
 #[derive(Debug, Serialize, Deserialize)]
@@ -24,18 +24,18 @@ pub(crate) struct WrappedKey {
 }
 
 /// Wraps a data key with the repository key, and serializes it for storage under `name`.
-pub(crate) fn wrap(operators: &Secret, data: &Secret, name: &str) -> Result<Vec<u8>, String> {
+pub(crate) fn wrap(repository_key: &Secret, data_key: &Secret, name: &str) -> Result<Vec<u8>, String> {
     let wrapped = WrappedKey {
-        by: operators.id(),
-        wrapped: operators
-            .wrap(data, name)
+        by: repository_key.id(),
+        wrapped: repository_key
+            .wrap(data_key, name)
             .ok_or("could not encrypt the data key")?,
     };
     serde_json::to_vec(&wrapped).map_err(|error| error.to_string())
 }
 
 /// Loads the repository key from its configured source. Returns `None` if the repository is not encrypted.
-pub(crate) async fn operators(config: &RepositoryConfig) -> Result<Option<Secret>, String> {
+pub(crate) async fn load_repository_key(config: &RepositoryConfig) -> Result<Option<Secret>, String> {
     let text = if let Some(file) = &config.key_file {
         let path = file.clone();
         tokio::task::spawn_blocking(move || limits::read_to_string(path))
@@ -46,7 +46,7 @@ pub(crate) async fn operators(config: &RepositoryConfig) -> Result<Option<Secret
         std::env::var(variable)
             .map_err(|_| format!("environment variable \"{variable}\" (key_variable) is not set"))?
     } else if let Some((program, arguments)) = config.key_command.split_first() {
-        said_by(program, arguments, COMMAND_WITHIN).await?
+        key_command_output(program, arguments, KEY_COMMAND_TIMEOUT).await?
     } else {
         return Ok(None);
     };
@@ -58,13 +58,13 @@ pub(crate) async fn operators(config: &RepositoryConfig) -> Result<Option<Secret
 
 /// Runs the key command and returns its output. Kills it after the timeout, because the key service may hang and must
 /// not block other repositories.
-async fn said_by(program: &str, arguments: &[String], within: Duration) -> Result<String, String> {
+async fn key_command_output(program: &str, arguments: &[String], timeout: Duration) -> Result<String, String> {
     let running = run_key_command(program, arguments);
-    let output = tokio::time::timeout(within, running).await.map_err(|_| {
+    let output = tokio::time::timeout(timeout, running).await.map_err(|_| {
         format!(
             "key_command \"{program}\" timed out after {} and was terminated; check that the key service is \
              reachable by running the command manually as the same user",
-            Span(within)
+            HumanDuration(timeout)
         )
     })?;
     let (status, stdout) =
@@ -102,7 +102,7 @@ async fn run_key_command(program: &str, arguments: &[String]) -> std::io::Result
 pub(crate) fn is_key_of(key: &str, id: &str) -> bool {
     let name = key.rsplit('/').next().unwrap_or_default();
     name.strip_prefix(id).is_some_and(|rest| {
-        rest.len() == KEY_SUFFIX
+        rest.len() == KEY_SUFFIX_LEN
             && rest.starts_with('-')
             && rest[1..].bytes().all(|byte| byte.is_ascii_hexdigit())
     })
@@ -115,27 +115,27 @@ mod tests {
 
     #[tokio::test]
     async fn endless_output_is_refused() {
-        let error = said_by("yes", &[], COMMAND_WITHIN).await.expect_err("too large");
+        let error = key_command_output("yes", &[], KEY_COMMAND_TIMEOUT).await.expect_err("too large");
         assert!(error.contains("size limit"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_program_that_hangs_is_ended_and_nobody_else_waits_for_it() {
+    async fn hung_key_command_times_out_without_blocking_runtime() {
         let arguments = ["600".to_owned()];
         // Both futures run on the runtime's only thread.
         let hangs = async {
-            let said = said_by("sleep", &arguments, Duration::from_secs(1)).await;
-            (said, Instant::now())
+            let output = key_command_output("sleep", &arguments, Duration::from_secs(1)).await;
+            (output, Instant::now())
         };
         let other = async {
             tokio::time::sleep(Duration::from_millis(10)).await;
             Instant::now()
         };
-        let ((said, ended), other) = tokio::join!(hangs, other);
+        let ((output, ended), other) = tokio::join!(hangs, other);
         assert!(other < ended, "the command blocked the runtime");
-        let why = said.expect_err("the command times out");
+        let why = output.expect_err("the command times out");
         assert!(why.contains("reachable"), "{why}");
-        let echo = said_by("echo", &["0f".to_owned()], Duration::from_secs(60)).await;
+        let echo = key_command_output("echo", &["0f".to_owned()], Duration::from_secs(60)).await;
         assert_eq!(echo.as_deref(), Ok("0f\n"));
     }
 }

@@ -10,30 +10,30 @@ pub(crate) const MARKER: &str = "repository.json";
 /// Identifies one incarnation of a cluster, and builds the keys of its objects. Each incarnation has its own key
 /// prefix, so WAL of different incarnations never mixes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Line {
+pub struct IncarnationKey {
     cluster: String,
     incarnation: String,
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for IncarnationKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.cluster, self.incarnation)
     }
 }
 
-impl Line {
+impl IncarnationKey {
     /// Returns the incarnation with system identifier `system_id` of the cluster named `cluster`.
     #[must_use]
-    pub fn new(cluster: &str, system_id: SystemId) -> Line {
-        Line {
+    pub fn new(cluster: &str, system_id: SystemId) -> IncarnationKey {
+        IncarnationKey {
             cluster: cluster.to_owned(),
             incarnation: system_id.to_string(),
         }
     }
 
     #[must_use]
-    pub fn of_parts(cluster: &str, incarnation: &str) -> Line {
-        Line {
+    pub fn from_parts(cluster: &str, incarnation: &str) -> IncarnationKey {
+        IncarnationKey {
             cluster: cluster.to_owned(),
             incarnation: incarnation.to_owned(),
         }
@@ -41,11 +41,11 @@ impl Line {
 
     /// Returns the incarnation that the object `key` belongs to.
     #[must_use]
-    pub(crate) fn of_key(key: &str) -> Option<Line> {
-        let mut words = key.split('/');
-        let (cluster, incarnation) = (words.next()?, words.next()?);
-        words.next()?;
-        Some(Line {
+    pub(crate) fn from_object_key(key: &str) -> Option<IncarnationKey> {
+        let mut components = key.split('/');
+        let (cluster, incarnation) = (components.next()?, components.next()?);
+        components.next()?;
+        Some(IncarnationKey {
             cluster: cluster.to_owned(),
             incarnation: incarnation.to_owned(),
         })
@@ -106,44 +106,44 @@ impl Line {
 
     /// The key of a partial segment. Its content can legitimately differ between nodes, so each node has its own.
     pub(crate) fn partial(&self, name: &str, node: &str, hash: &str) -> String {
-        format!("{self}/partial/{name}/{node}-{}", short(hash))
+        format!("{self}/partial/{name}/{node}-{}", short_hash(hash))
     }
 
     /// The key of a segment past the point where the cluster left its timeline.
     pub(crate) fn diverged(&self, name: &str, node: &str, hash: &str) -> String {
-        format!("{self}/diverged/{node}/{name}-{}", short(hash))
+        format!("{self}/diverged/{node}/{name}-{}", short_hash(hash))
     }
 
     /// The key for content that is damaged or conflicts with an existing object.
     pub(crate) fn quarantine(&self, name: &str, node: &str, hash: &str) -> String {
-        format!("{self}/quarantine/{node}/{name}-{}", short(hash))
+        format!("{self}/quarantine/{node}/{name}-{}", short_hash(hash))
     }
 
     pub(crate) fn quarantines(&self) -> String {
         format!("{self}/quarantine")
     }
 
-    pub(crate) fn all_diverged(&self) -> String {
+    pub(crate) fn diverged_dir(&self) -> String {
         format!("{self}/diverged")
     }
 
-    pub(crate) fn beside_marks(&self) -> String {
+    pub(crate) fn auxiliary_markers(&self) -> String {
         format!("{self}/expiring/beside")
     }
 
     /// The key of the marker that schedules an auxiliary item for deletion.
-    pub(crate) fn beside_mark(&self, name: &str) -> String {
+    pub(crate) fn auxiliary_marker(&self, name: &str) -> String {
         format!("{self}/expiring/beside/{name}")
     }
 
-    pub(crate) fn mendings(&self) -> String {
+    pub(crate) fn repair_records(&self) -> String {
         format!("{self}/mended")
     }
 
     /// The key of the record of which content replaced the damaged object `key`.
-    pub(crate) fn mended(&self, key: &str) -> String {
-        let of_line = format!("{self}/");
-        format!("{self}/mended/{}", key.strip_prefix(&of_line).unwrap_or(key))
+    pub(crate) fn repair_record(&self, key: &str) -> String {
+        let prefix = format!("{self}/");
+        format!("{self}/mended/{}", key.strip_prefix(&prefix).unwrap_or(key))
     }
 
     pub(crate) fn backups(&self) -> String {
@@ -172,7 +172,7 @@ impl Line {
     }
 
     /// The directory with all objects of a backup.
-    pub(crate) fn backup_folder(&self, id: &str) -> String {
+    pub(crate) fn backup_dir(&self, id: &str) -> String {
         format!("{self}/backups/{id}")
     }
 
@@ -197,12 +197,12 @@ impl Line {
         format!("{self}/expiring/backups/{backup}")
     }
 
-    pub(crate) fn sweeps(&self) -> String {
+    pub(crate) fn deletion_markers(&self) -> String {
         format!("{self}/expiring/begun")
     }
 
     /// The key of the marker that a backup's deletion has begun. The backup can no longer be pinned.
-    pub(crate) fn sweep(&self, backup: &str) -> String {
+    pub(crate) fn deletion_marker(&self, backup: &str) -> String {
         format!("{self}/expiring/begun/{backup}")
     }
 
@@ -219,16 +219,16 @@ impl Line {
         format!("{self}/expired")
     }
 
-    pub(crate) fn expired_as(&self, name: &str) -> String {
+    pub(crate) fn expired_record(&self, name: &str) -> String {
         format!("{self}/expired/{name}")
     }
 
-    pub(crate) fn given_up(&self) -> String {
+    pub(crate) fn discarded(&self) -> String {
         format!("{self}/given-up")
     }
 
     /// The key of a record of WAL that a node discarded.
-    pub(crate) fn given_up_as(&self, name: &str) -> String {
+    pub(crate) fn discarded_record(&self, name: &str) -> String {
         format!("{self}/given-up/{name}")
     }
 
@@ -276,6 +276,6 @@ impl Line {
     }
 }
 
-fn short(hash: &str) -> &str {
+fn short_hash(hash: &str) -> &str {
     hash.get(..16).unwrap_or(hash)
 }

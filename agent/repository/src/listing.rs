@@ -1,9 +1,9 @@
 //! Builds an [`Inventory`] without listing all WAL, so that routine work does not grow with the archive.
 
-use crate::catalogue::Catalogue;
+use crate::backup_metadata::BackupMetadata;
 use crate::error::Error;
-use crate::inventory::{Inventory, Span, inventory, without_segments};
-use crate::layout::Line;
+use crate::inventory::{Inventory, SegmentRange, inventory, without_segments};
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::wal_name::Segment;
 use agent_core::pg::TimelineId;
@@ -20,30 +20,30 @@ pub(crate) const CONCURRENCY: usize = 8;
 /// Fails if the listing fails or a history file cannot be read.
 pub async fn inventory_for(
     repository: &Repository,
-    line: &Line,
-    backup: &Catalogue,
+    incarnation: &IncarnationKey,
+    backup: &BackupMetadata,
 ) -> Result<Inventory, Error> {
-    let mut found = without_segments(repository, line, backup.segment_bytes).await?;
-    found.add_segments_of(repository, line, backup).await?;
+    let mut found = without_segments(repository, incarnation, backup.segment_bytes).await?;
+    found.add_segments_of(repository, incarnation, backup).await?;
     Ok(found)
 }
 
 /// Like [`inventory_for`], for several backups.
 pub async fn inventory_for_all(
     repository: &Repository,
-    line: &Line,
-    backups: &[Catalogue],
+    incarnation: &IncarnationKey,
+    backups: &[BackupMetadata],
 ) -> Result<Inventory, Error> {
     let Some(newest) = backups.last() else {
         return Ok(Inventory::default());
     };
-    let mut found = without_segments(repository, line, newest.segment_bytes).await?;
-    let wanted: BTreeSet<Directory> = backups
+    let mut found = without_segments(repository, incarnation, newest.segment_bytes).await?;
+    let wanted: BTreeSet<WalDirectory> = backups
         .iter()
         .flat_map(|backup| found.directories_of(backup))
         .collect();
     found
-        .add_directories(repository, line, wanted.into_iter().collect())
+        .add_directories(repository, incarnation, wanted.into_iter().collect())
         .await?;
     Ok(found)
 }
@@ -51,24 +51,24 @@ pub async fn inventory_for_all(
 /// Like [`inventory_for`], but includes all later WAL.
 pub async fn inventory_from(
     repository: &Repository,
-    line: &Line,
-    backup: &Catalogue,
+    incarnation: &IncarnationKey,
+    backup: &BackupMetadata,
 ) -> Result<Inventory, Error> {
-    let mut found = without_segments(repository, line, backup.segment_bytes).await?;
-    let mut directories = directories(repository, line).await?;
+    let mut found = without_segments(repository, incarnation, backup.segment_bytes).await?;
+    let mut directories = directories(repository, incarnation).await?;
     directories.retain(|(_, log)| *log >= backup.start.0 >> 32);
-    found.add_directories(repository, line, directories).await?;
+    found.add_directories(repository, incarnation, directories).await?;
     Ok(found)
 }
 
 /// A directory with 4 GiB of WAL: the timeline, and the high half of the LSNs.
-type Directory = (TimelineId, u64);
+type WalDirectory = (TimelineId, u64);
 
-async fn directories(repository: &Repository, line: &Line) -> Result<Vec<Directory>, Error> {
+async fn directories(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<WalDirectory>, Error> {
     let number = |name: &String| u32::from_str_radix(name, 16).ok();
     let timelines: Vec<u32> = repository
         .store
-        .folders(&line.wal())
+        .list_dirs(&incarnation.wal())
         .await?
         .iter()
         .filter_map(number)
@@ -76,10 +76,10 @@ async fn directories(repository: &Repository, line: &Line) -> Result<Vec<Directo
     let list = |timeline: u32| async move {
         let logs = repository
             .store
-            .folders(&format!("{}/{timeline:08X}", line.wal()))
+            .list_dirs(&format!("{}/{timeline:08X}", incarnation.wal()))
             .await?;
         let logs = logs.iter().filter_map(number);
-        Ok::<Vec<Directory>, Error>(logs.map(|log| (TimelineId(timeline), log.into())).collect())
+        Ok::<Vec<WalDirectory>, Error>(logs.map(|log| (TimelineId(timeline), log.into())).collect())
     };
     stream::iter(timelines)
         .map(list)
@@ -90,50 +90,50 @@ async fn directories(repository: &Repository, line: &Line) -> Result<Vec<Directo
 
 /// The WAL directories that a partial inventory has not listed.
 #[derive(Debug, Default)]
-pub(crate) struct Unlisted(BTreeSet<Directory>);
+pub(crate) struct UnlistedDirectories(BTreeSet<WalDirectory>);
 
-impl Unlisted {
+impl UnlistedDirectories {
     /// Lists the WAL of `backups`, and the end of each timeline.
-    pub(crate) async fn outline(
+    pub(crate) async fn partial_inventory(
         repository: &Repository,
-        line: &Line,
-        backups: &[Catalogue],
-    ) -> Result<(Inventory, Unlisted), Error> {
+        incarnation: &IncarnationKey,
+        backups: &[BackupMetadata],
+    ) -> Result<(Inventory, UnlistedDirectories), Error> {
         if backups.is_empty() {
-            return Ok((inventory(repository, line).await?, Unlisted::default()));
+            return Ok((inventory(repository, incarnation).await?, UnlistedDirectories::default()));
         }
-        let mut unlisted: BTreeSet<Directory> = directories(repository, line).await?.into_iter().collect();
-        let mut found = inventory_for_all(repository, line, backups).await?;
+        let mut unlisted: BTreeSet<WalDirectory> = directories(repository, incarnation).await?.into_iter().collect();
+        let mut found = inventory_for_all(repository, incarnation, backups).await?;
         // A file system keeps empty directories, so search backward until one has segments.
-        let mut ended = None;
+        let mut timeline_with_end = None;
         for (timeline, log) in unlisted.clone().into_iter().rev() {
-            if ended != Some(timeline) {
+            if timeline_with_end != Some(timeline) {
                 found
-                    .add_directories(repository, line, vec![(timeline, log)])
+                    .add_directories(repository, incarnation, vec![(timeline, log)])
                     .await?;
                 unlisted.remove(&(timeline, log));
-                ended = found.has_any_in((timeline, log)).then_some(timeline);
+                timeline_with_end = found.has_any_in((timeline, log)).then_some(timeline);
             }
         }
         for directory in backups.iter().flat_map(|backup| found.directories_of(backup)) {
             unlisted.remove(&directory);
         }
-        Ok((found, Unlisted(unlisted)))
+        Ok((found, UnlistedDirectories(unlisted)))
     }
 
     /// Lists every directory that can hold a segment outside `spans`.
     pub(crate) async fn list_outside(
         &mut self,
         repository: &Repository,
-        line: &Line,
-        spans: &[Span],
+        incarnation: &IncarnationKey,
+        spans: &[SegmentRange],
         found: &mut Inventory,
     ) -> Result<(), Error> {
-        let is_covered = |directory: &Directory| found.span_of(*directory).without(spans).is_empty();
+        let is_covered = |directory: &WalDirectory| found.span_of(*directory).without(spans).is_empty();
         let (covered, outside): (BTreeSet<_>, BTreeSet<_>) = self.0.iter().copied().partition(is_covered);
         self.0 = covered;
         found
-            .add_directories(repository, line, outside.into_iter().collect())
+            .add_directories(repository, incarnation, outside.into_iter().collect())
             .await
     }
 
@@ -149,12 +149,12 @@ impl Unlisted {
 #[derive(Debug, Default)]
 pub struct GapSearch {
     /// The complete directories, in the order in which they were last listed.
-    complete: VecDeque<Directory>,
+    complete: VecDeque<WalDirectory>,
 }
 
 impl GapSearch {
     /// The number of complete directories that each search lists again.
-    const REFRESHED: usize = 64;
+    const REFRESH_BATCH: usize = 64;
 
     /// Returns an inventory of all segments. It does not have every segment's size and time.
     ///
@@ -163,68 +163,68 @@ impl GapSearch {
     pub async fn inventory(
         &mut self,
         repository: &Repository,
-        line: &Line,
+        incarnation: &IncarnationKey,
         segment_bytes: u64,
     ) -> Result<Inventory, Error> {
-        let mut found = without_segments(repository, line, segment_bytes).await?;
-        let all: BTreeSet<Directory> = directories(repository, line).await?.into_iter().collect();
+        let mut found = without_segments(repository, incarnation, segment_bytes).await?;
+        let all: BTreeSet<WalDirectory> = directories(repository, incarnation).await?.into_iter().collect();
         self.complete.retain(|directory| all.contains(directory));
-        self.complete.drain(..self.complete.len().min(Self::REFRESHED));
-        let known: BTreeSet<Directory> = self.complete.iter().copied().collect();
+        self.complete.drain(..self.complete.len().min(Self::REFRESH_BATCH));
+        let known: BTreeSet<WalDirectory> = self.complete.iter().copied().collect();
         let numbers = |log: u64| (log << 32) / segment_bytes..((log + 1) << 32) / segment_bytes;
         for (timeline, log) in &known {
             found.segments.entry(*timeline).or_default().extend(numbers(*log));
         }
-        let unknown: Vec<Directory> = all.difference(&known).copied().collect();
-        for batch in unknown.chunks(Self::REFRESHED) {
+        let unknown: Vec<WalDirectory> = all.difference(&known).copied().collect();
+        for batch in unknown.chunks(Self::REFRESH_BATCH) {
             found.written_ms.clear();
             found.sizes.clear();
-            found.add_directories(repository, line, batch.to_vec()).await?;
+            found.add_directories(repository, incarnation, batch.to_vec()).await?;
         }
         self.complete
             .extend(unknown.into_iter().filter(|(timeline, log)| {
-                let there = found.segments.get(timeline);
-                there.is_some_and(|there| numbers(*log).all(|number| there.contains(&number)))
+                let archived = found.segments.get(timeline);
+                archived.is_some_and(|archived| numbers(*log).all(|number| archived.contains(&number)))
             }));
         Ok(found)
     }
 }
 
 impl Inventory {
-    /// Adds the segments that [`Catalogue::lacks`] checks for `backup`.
+    /// Adds the segments that [`BackupMetadata::missing_wal`] checks for `backup`.
     pub async fn add_segments_of(
         &mut self,
         repository: &Repository,
-        line: &Line,
-        backup: &Catalogue,
+        incarnation: &IncarnationKey,
+        backup: &BackupMetadata,
     ) -> Result<(), Error> {
-        self.add_directories(repository, line, self.directories_of(backup))
+        self.add_directories(repository, incarnation, self.directories_of(backup))
             .await
     }
 
-    fn span_of(&self, (timeline, log): Directory) -> Span {
+    fn span_of(&self, (timeline, log): WalDirectory) -> SegmentRange {
         let segments = (1 << 32) / self.segment_bytes;
-        Span {
+        SegmentRange {
             timeline,
             first: log * segments,
             last: (log + 1) * segments - 1,
         }
     }
 
-    fn has_any_in(&self, directory: Directory) -> bool {
+    fn has_any_in(&self, directory: WalDirectory) -> bool {
         let span = self.span_of(directory);
         let numbers = self.segments.get(&span.timeline);
         numbers.is_some_and(|numbers| numbers.range(span.first..=span.last).next().is_some())
     }
 
-    fn directories_of(&self, backup: &Catalogue) -> Vec<Directory> {
-        let origin = backup.origin(self);
+    fn directories_of(&self, backup: &BackupMetadata) -> Vec<WalDirectory> {
+        let origin = backup.start_timeline(self);
         // A timeline begins with a copy of the segment in which its parent ended.
-        let begun_in_time = self.histories.values().filter(|history| {
-            let begin = history.switches.last().map(|switch| self.number_of(switch.end));
-            history.timeline > origin && begin <= Some(self.number_of(backup.stop))
+        let begun_before_stop = self.histories.values().filter(|history| {
+            let begin = history.switches.last().map(|switch| self.segment_number(switch.end));
+            history.timeline > origin && begin <= Some(self.segment_number(backup.stop))
         });
-        let mut timelines: Vec<_> = begun_in_time.map(|history| history.timeline).collect();
+        let mut timelines: Vec<_> = begun_before_stop.map(|history| history.timeline).collect();
         timelines.extend([origin, backup.timeline]);
         timelines.sort();
         timelines.dedup();
@@ -238,11 +238,11 @@ impl Inventory {
     async fn add_directories(
         &mut self,
         repository: &Repository,
-        line: &Line,
-        directories: Vec<Directory>,
+        incarnation: &IncarnationKey,
+        directories: Vec<WalDirectory>,
     ) -> Result<(), Error> {
-        let list = |(timeline, log): Directory| async move {
-            repository.list(&line.wal_directory(timeline, log)).await
+        let list = |(timeline, log): WalDirectory| async move {
+            repository.list(&incarnation.wal_directory(timeline, log)).await
         };
         let listed: Vec<_> = stream::iter(directories)
             .map(list)

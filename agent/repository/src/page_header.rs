@@ -12,7 +12,7 @@ const SMALLEST_PAGE: usize = 1024;
 
 /// The fields of a segment's long page header that identify its cluster and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SegmentFacts {
+pub struct SegmentHeader {
     pub system_id: SystemId,
     /// The WAL segment size.
     pub segment_bytes: u64,
@@ -23,17 +23,17 @@ pub struct SegmentFacts {
 ///
 /// # Errors
 /// Returns [`Error::Refused`] with the reason.
-pub fn check_segment(segment: Segment, system_id: SystemId, content: &[u8]) -> Result<SegmentFacts, Error> {
-    let facts = read(segment, content).map_err(|why| refused(segment, why))?;
-    if facts.system_id != system_id {
+pub fn check_segment(segment: Segment, system_id: SystemId, content: &[u8]) -> Result<SegmentHeader, Error> {
+    let header = parse_header(segment, content).map_err(|why| refused(segment, why))?;
+    if header.system_id != system_id {
         let why = format!(
             "WAL segment is from a different database cluster: its system identifier is {}, expected \
              {system_id}",
-            facts.system_id
+            header.system_id
         );
         return Err(refused(segment, why));
     }
-    Ok(facts)
+    Ok(header)
 }
 
 /// Whether any page of `content` has the address that it would have in `segment`. A recycled or preallocated file has none.
@@ -51,17 +51,17 @@ fn refused(segment: Segment, why: String) -> Error {
     }
 }
 
-fn read(segment: Segment, content: &[u8]) -> Result<SegmentFacts, String> {
+fn parse_header(segment: Segment, content: &[u8]) -> Result<SegmentHeader, String> {
     if content.len() < HEADER_BYTES {
         return Err(format!("WAL segment is too short ({} bytes)", content.len()));
     }
-    let two = |at: usize| u16::from_le_bytes([content[at], content[at + 1]]);
-    let four =
+    let u16_at = |at: usize| u16::from_le_bytes([content[at], content[at + 1]]);
+    let u32_at =
         |at: usize| u32::from_le_bytes([content[at], content[at + 1], content[at + 2], content[at + 3]]);
-    let eight = |at: usize| u64::from(four(at)) | u64::from(four(at + 4)) << 32;
-    let (info, timeline, address) = (two(2), four(4), eight(8));
-    let (system_id, segment_bytes) = (SystemId(eight(24)), u64::from(four(32)));
-    if two(0) == 0 || info & LONG_HEADER == 0 {
+    let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
+    let (info, timeline, address) = (u16_at(2), u32_at(4), u64_at(8));
+    let (system_id, segment_bytes) = (SystemId(u64_at(24)), u64::from(u32_at(32)));
+    if u16_at(0) == 0 || info & LONG_HEADER == 0 {
         return Err("WAL segment header is missing".to_owned());
     }
     if !segment_bytes.is_power_of_two() || !(1 << 20..=1 << 30).contains(&segment_bytes) {
@@ -88,7 +88,7 @@ fn read(segment: Segment, content: &[u8]) -> Result<SegmentFacts, String> {
             "first page has timeline {timeline}, which is later than the timeline in the file name"
         ));
     }
-    Ok(SegmentFacts {
+    Ok(SegmentHeader {
         system_id,
         segment_bytes,
     })
@@ -116,15 +116,15 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_the_segment_of_that_name_and_cluster_is_taken() {
+    fn accepts_only_segment_matching_name_and_cluster() {
         let segment = Segment::parse("000000020000000000000005").expect("a segment");
         let ours = SystemId(77);
         let good = segment_file(segment, 77, 1);
-        let facts = SegmentFacts {
+        let header = SegmentHeader {
             system_id: ours,
             segment_bytes: MIB,
         };
-        assert_eq!(check_segment(segment, ours, &good).expect("taken"), facts);
+        assert_eq!(check_segment(segment, ours, &good).expect("taken"), header);
         let copied = {
             let mut copied = good.clone();
             copied[4] = 1;
@@ -134,22 +134,22 @@ pub(crate) mod tests {
             check_segment(segment, ours, &copied).is_ok(),
             "the first page may be copied from the parent timeline"
         );
-        let with = |at: usize, byte: u8| {
+        let with_byte = |at: usize, byte: u8| {
             let mut bad = good.clone();
             bad[at] = byte;
             bad
         };
-        for (what, content) in [
-            ("another cluster's", with(24, 78)),
-            ("a recycled file", with(10, 1)),
-            ("no header", with(2, 0)),
+        for (case, content) in [
+            ("another cluster's", with_byte(24, 78)),
+            ("a recycled file", with_byte(10, 1)),
+            ("no header", with_byte(2, 0)),
             ("not written yet", vec![0; 1 << 20]),
-            ("a later timeline's", with(4, 3)),
+            ("a later timeline's", with_byte(4, 3)),
             ("cut off", good[..good.len() - 1].to_vec()),
             ("empty", Vec::new()),
-            ("a strange segment size", with(33, 1)),
+            ("a strange segment size", with_byte(33, 1)),
         ] {
-            assert!(check_segment(segment, ours, &content).is_err(), "{what}");
+            assert!(check_segment(segment, ours, &content).is_err(), "{case}");
         }
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! The content is not checked against the object's hash. The caller checks each block against the part's index.
 
-use crate::catalogue::Part;
+use crate::backup_metadata::Part;
 use crate::cipher::{self, Secret};
-use crate::codec::{Codec, FRAME};
+use crate::codec::{Codec, FRAME_BYTES};
 use crate::envelope::{self, HEADER_MAX, Header};
 use crate::error::Error;
 use crate::repository::Repository;
@@ -16,7 +16,7 @@ use std::ops::Range;
 const CONCURRENCY: usize = 8;
 
 /// The fetched bytes of a part, still compressed and encrypted.
-pub(crate) struct Fetched {
+pub(crate) struct FetchedPart {
     header: Header,
     header_line: Bytes,
     key: Option<Secret>,
@@ -30,22 +30,22 @@ pub(crate) async fn fetch(
     key: &str,
     part: &Part,
     ranges: &[Range<u64>],
-) -> Result<Fetched, Error> {
+) -> Result<FetchedPart, Error> {
     let frames = merged(ranges.iter().map(frames_of));
     let count: u64 = frames.iter().map(|frames| frames.end - frames.start).sum();
-    let is_whole = 2 * count > part.bytes.div_ceil(FRAME as u64);
-    let object = match is_whole {
+    let fetch_all = 2 * count > part.bytes.div_ceil(FRAME_BYTES as u64);
+    let object = match fetch_all {
         true => repository.store.get(key).await?,
-        false => (repository.store.beginning(key, HEADER_MAX as u64).await?).map(|(bytes, _)| bytes),
+        false => (repository.store.read_head(key, HEADER_MAX as u64).await?).map(|(bytes, _)| bytes),
     };
     let Some(object) = object else {
-        return Err(repository.truly_missing(key).await);
+        return Err(repository.missing_error(key).await);
     };
     let (header, start) = envelope::header(&object).map_err(|why| repository.damaged(key, why))?;
     if header.hash != part.hash {
         return Err(repository.damaged(key, "part does not match the backup metadata"));
     }
-    let pieces = if is_whole {
+    let pieces = if fetch_all {
         vec![(0, object.slice(start..))]
     } else {
         let reads = stored_ranges(&header, &frames)
@@ -54,7 +54,7 @@ pub(crate) async fn fetch(
                 let in_object = start as u64 + range.start..start as u64 + range.end;
                 match repository.store.range(key, in_object).await? {
                     Some(bytes) => Ok((range.start, bytes)),
-                    None => Err(repository.truly_missing(key).await),
+                    None => Err(repository.missing_error(key).await),
                 }
             });
         let reads: Vec<_> = reads.collect();
@@ -64,7 +64,7 @@ pub(crate) async fn fetch(
         Some(cipher) => Some(repository.data_key(key, &cipher.key).await?),
         None => None,
     };
-    Ok(Fetched {
+    Ok(FetchedPart {
         header,
         header_line: object.slice(..start),
         key: data_key,
@@ -73,7 +73,7 @@ pub(crate) async fn fetch(
 }
 
 fn frames_of(range: &Range<u64>) -> Range<u64> {
-    range.start / FRAME as u64..range.end.div_ceil(FRAME as u64)
+    range.start / FRAME_BYTES as u64..range.end.div_ceil(FRAME_BYTES as u64)
 }
 
 fn merged(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
@@ -90,11 +90,11 @@ fn merged(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
 /// Returns the offset of each frame in the compressed content, and the end of the last. Returns `None` if the content
 /// has no frames.
 fn frame_offsets(header: &Header) -> Option<Vec<u64>> {
-    let count = header.bytes.div_ceil(FRAME as u64);
+    let count = header.bytes.div_ceil(FRAME_BYTES as u64);
     match header.codec {
         Codec::None => Some(
             (0..=count)
-                .map(|frame| (frame * FRAME as u64).min(header.bytes))
+                .map(|frame| (frame * FRAME_BYTES as u64).min(header.bytes))
                 .collect(),
         ),
         Codec::Zstd if header.frames.len() as u64 == count => {
@@ -120,10 +120,10 @@ fn stored_ranges(header: &Header, frames: &[Range<u64>]) -> Vec<Range<u64>> {
     }))
 }
 
-impl Fetched {
+impl FetchedPart {
     /// Decrypts the fetched ranges. An error describes damage in the part.
     pub(crate) fn open(self) -> Result<PartReader, String> {
-        let Fetched {
+        let FetchedPart {
             header,
             header_line,
             key,
@@ -143,7 +143,7 @@ impl Fetched {
             content = header
                 .codec
                 .decompress(payload, header.bytes as usize)
-                .map_err(undecodable)?;
+                .map_err(decompression_error)?;
         }
         Ok(PartReader {
             header,
@@ -172,13 +172,13 @@ impl PartReader {
         let truncated = || "object is truncated".to_owned();
         if let Some(offsets) = &self.offsets {
             let frames = frames_of(&range);
-            let start = frames.start * FRAME as u64;
+            let start = frames.start * FRAME_BYTES as u64;
             let unneeded = start
                 .checked_sub(self.start)
                 .map_or(usize::MAX, |bytes| bytes as usize);
             self.content.drain(..unneeded.min(self.content.len()));
             self.start = start;
-            for frame in frames.start as usize + self.content.len().div_ceil(FRAME)..frames.end as usize {
+            for frame in frames.start as usize + self.content.len().div_ceil(FRAME_BYTES)..frames.end as usize {
                 let (from, to) = offsets
                     .get(frame)
                     .zip(offsets.get(frame + 1))
@@ -186,11 +186,11 @@ impl PartReader {
                 let mut pieces = self.pieces.iter();
                 let stored = pieces
                     .find_map(|(at, bytes)| bytes.get(from.checked_sub(*at)? as usize..(to - at) as usize));
-                let bytes = (self.header.bytes as usize - frame * FRAME).min(FRAME);
+                let bytes = (self.header.bytes as usize - frame * FRAME_BYTES).min(FRAME_BYTES);
                 let codec = self.header.codec;
                 codec
                     .append_frame(stored.ok_or_else(truncated)?, bytes, &mut self.content)
-                    .map_err(undecodable)?;
+                    .map_err(decompression_error)?;
             }
         }
         let within = (range.start - self.start) as usize..(range.end - self.start) as usize;
@@ -198,6 +198,6 @@ impl PartReader {
     }
 }
 
-fn undecodable(error: std::io::Error) -> String {
+fn decompression_error(error: std::io::Error) -> String {
     format!("could not decompress object: {error}")
 }

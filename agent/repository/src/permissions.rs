@@ -10,18 +10,18 @@ use std::path::{Path, PathBuf};
 
 /// The owner and mode of the files that the agent writes.
 #[derive(Debug, Clone)]
-pub(crate) struct Inherited {
+pub(crate) struct InheritedPermissions {
     root: PathBuf,
     uid: u32,
     gid: u32,
     mode: u32,
 }
 
-impl Inherited {
+impl InheritedPermissions {
     /// Reads the owner and mode from the repository's marker file, or from its directory if there is no marker yet.
-    pub(crate) fn of(root: &Path) -> io::Result<Inherited> {
+    pub(crate) fn from_repository(root: &Path) -> io::Result<InheritedPermissions> {
         let model = fs::symlink_metadata(root.join(MARKER)).or_else(|_| fs::metadata(root))?;
-        Ok(Inherited {
+        Ok(InheritedPermissions {
             root: root.to_owned(),
             uid: model.uid(),
             gid: model.gid(),

@@ -1,23 +1,23 @@
 //! Fetches the next WAL segments of a recovery while the server replays the current one.
 
 use crate::error::Error;
-use crate::recovery::{RecoveryOrder, Scan};
+use crate::recovery::{RecoveryPlan, SegmentScan};
 use crate::repository::Repository;
-use crate::wal::Fetched;
+use crate::wal::FetchedWal;
 use crate::wal_name::{Segment, WalName};
 use std::sync::Arc;
 use tokio::task::JoinHandle;
 
 /// Memory for segments that the server has not requested yet.
-const AHEAD_BYTES: u64 = 128 << 20;
-const AHEAD_SEGMENTS: u64 = 16;
+const MAX_PREFETCH_BYTES: u64 = 128 << 20;
+const MAX_PREFETCH_SEGMENTS: u64 = 16;
 
 /// Yields `None` after any failure. The reader then fetches the segment itself.
-type Fetch = JoinHandle<Option<(Fetched, Option<Scan>)>>;
+type Fetch = JoinHandle<Option<(FetchedWal, Option<SegmentScan>)>>;
 
-/// [`RecoveryOrder::fetch`] for a sequential reader.
+/// [`RecoveryPlan::fetch`] for a sequential reader.
 pub struct ReadAhead {
-    source: Arc<(RecoveryOrder, Repository)>,
+    source: Arc<(RecoveryPlan, Repository)>,
     pending: Vec<(Segment, Fetch)>,
     /// Set by [`ReadAhead::serve`], which needs each segment scanned.
     scans: bool,
@@ -25,9 +25,9 @@ pub struct ReadAhead {
 
 impl ReadAhead {
     #[must_use]
-    pub fn new(order: RecoveryOrder, repository: Repository) -> ReadAhead {
+    pub fn new(plan: RecoveryPlan, repository: Repository) -> ReadAhead {
         ReadAhead {
-            source: Arc::new((order, repository)),
+            source: Arc::new((plan, repository)),
             pending: Vec::new(),
             scans: false,
         }
@@ -35,9 +35,9 @@ impl ReadAhead {
 
     /// Starts to fetch the segments that follow `segment`, and cancels the others.
     pub fn advance(&mut self, segment: Segment) {
-        let order = &self.source.0;
-        let count = (AHEAD_BYTES / order.segment_bytes.max(1)).clamp(1, AHEAD_SEGMENTS);
-        let next = order.after(segment, count as usize);
+        let plan = &self.source.0;
+        let count = (MAX_PREFETCH_BYTES / plan.segment_bytes.max(1)).clamp(1, MAX_PREFETCH_SEGMENTS);
+        let next = plan.next_segments(segment, count as usize);
         // The server also probes timelines that the recovery does not use.
         if next.is_empty() {
             return;
@@ -69,11 +69,11 @@ impl ReadAhead {
     }
 
     /// Returns the file, prefetched if possible. If the prefetch failed, fetches it again.
-    pub async fn fetch(&mut self, name: WalName) -> Result<Option<Fetched>, Error> {
+    pub async fn fetch(&mut self, name: WalName) -> Result<Option<FetchedWal>, Error> {
         Ok(self.take(name).await?.map(|(fetched, _)| fetched))
     }
 
-    async fn take(&mut self, name: WalName) -> Result<Option<(Fetched, Option<Scan>)>, Error> {
+    async fn take(&mut self, name: WalName) -> Result<Option<(FetchedWal, Option<SegmentScan>)>, Error> {
         if let WalName::Segment(segment) = name {
             let position = self.pending.iter().position(|(pending, _)| *pending == segment);
             let started = position.map(|position| self.pending.remove(position).1);
@@ -88,17 +88,17 @@ impl ReadAhead {
         Ok(fetched.map(|fetched| (fetched, None)))
     }
 
-    /// Calls [`ReadAhead::fetch`] and then [`RecoveryOrder::guard`], for the server on the data directory `data`.
-    pub async fn serve(&mut self, name: WalName, data: &std::path::Path) -> Result<Option<Fetched>, Error> {
+    /// Calls [`ReadAhead::fetch`] and then [`RecoveryPlan::validate_segment`], for the server on the data directory `data_dir`.
+    pub async fn serve(&mut self, name: WalName, data_dir: &std::path::Path) -> Result<Option<FetchedWal>, Error> {
         self.scans = true;
         let Some((fetched, scan)) = self.take(name).await? else {
             return Ok(None);
         };
         if let WalName::Segment(segment) = name {
-            let (order, repository) = &*self.source;
-            let scan = scan.unwrap_or_else(|| order.scan(segment, &fetched.content));
-            order
-                .guard_scanned(repository, segment, &fetched.content, scan, data)
+            let (plan, repository) = &*self.source;
+            let scan = scan.unwrap_or_else(|| plan.scan(segment, &fetched.content));
+            plan
+                .validate_scanned(repository, segment, &fetched.content, scan, data_dir)
                 .await?;
         }
         Ok(Some(fetched))

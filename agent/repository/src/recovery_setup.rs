@@ -5,13 +5,13 @@
 //! unencrypted directory repository directly if the file modes allow that. Otherwise the WAL is copied into the data
 //! directory.
 
-use crate::catalogue::Catalogue;
+use crate::backup_metadata::BackupMetadata;
 use crate::config::RepositoryConfig;
 use crate::error::Error;
 use crate::inventory::Inventory;
-use crate::layout::{Line, MARKER};
-use crate::plan::{Plan, Target};
-use crate::recovery::RecoveryOrder;
+use crate::layout::{IncarnationKey, MARKER};
+use crate::restore_plan::{RestorePlan, RecoveryTarget};
+use crate::recovery::RecoveryPlan;
 use crate::repository::Repository;
 use crate::timestamp;
 use std::collections::BTreeMap;
@@ -20,17 +20,17 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// Files of the server that was backed up.
-const REMOVED: [&str; 4] = [
+const FILES_TO_REMOVE: [&str; 4] = [
     "standby.signal",
     "recovery.signal",
     "postmaster.pid",
     "pgctl.pass",
 ];
-const ORDER: &str = "pgctl.recovery.json";
+const RECOVERY_PLAN_FILE: &str = "pgctl.recovery.json";
 /// The file that an agent generates. Overrides in this file disappear if an agent takes the directory over.
 const AGENT_SETTINGS: &str = "pgctl.conf";
 /// Directory in the data directory. `recovery_end_command` removes it.
-const HANDOVER: &str = "pgctl-recovery";
+const HANDOVER_DIR: &str = "pgctl-recovery";
 /// The first server version with `recovery_prefetch`.
 const PREFETCH_VERSION: u32 = 150_000;
 
@@ -40,11 +40,11 @@ pub struct RecoverySetup<'a> {
     pub data: &'a Path,
     pub config: &'a RepositoryConfig,
     pub repository: &'a Repository,
-    pub line: &'a Line,
+    pub incarnation: &'a IncarnationKey,
     pub inventory: &'a Inventory,
-    pub plan: &'a Plan,
-    pub backup: &'a Catalogue,
-    /// See [`RecoveryOrder::throw_away`].
+    pub plan: &'a RestorePlan,
+    pub backup: &'a BackupMetadata,
+    /// See [`RecoveryPlan::throw_away`].
     pub is_temporary: bool,
 }
 
@@ -52,15 +52,15 @@ impl RecoverySetup<'_> {
     /// Whether [`RecoverySetup::hand_over`] has started in `data` and did not finish.
     #[must_use]
     pub fn is_interrupted(data: &Path) -> bool {
-        data.join(HANDOVER).is_dir()
+        data.join(HANDOVER_DIR).is_dir()
             && data.join("recovery.signal").exists()
             && !handover_config(data).exists()
     }
 
-    fn order(&self) -> RecoveryOrder {
-        RecoveryOrder {
+    fn order(&self) -> RecoveryPlan {
+        RecoveryPlan {
             throw_away: self.is_temporary,
-            ..RecoveryOrder::of(self.plan, self.repository, self.line, self.inventory)
+            ..RecoveryPlan::from_plan(self.plan, self.repository, self.incarnation, self.inventory)
         }
     }
 
@@ -76,12 +76,12 @@ impl RecoverySetup<'_> {
         config_file: Option<&Path>,
         settings: Vec<(&'static str, String)>,
     ) -> Result<Option<String>, Error> {
-        for path in REMOVED.map(|name| self.data.join(name)) {
-            or_absent(os_account::remove_file(&path)).map_err(Error::file("remove", &path))?;
+        for path in FILES_TO_REMOVE.map(|name| self.data.join(name)) {
+            ignore_not_found(os_account::remove_file(&path)).map_err(Error::file("remove", &path))?;
         }
         let read = |name: &str| {
             let path = self.data.join(name);
-            or_absent(os_account::read(&path)).map_err(Error::file("read", &path))
+            ignore_not_found(os_account::read(&path)).map_err(Error::file("read", &path))
         };
         let write = |name: &str, content: &[u8]| {
             let path = self.data.join(name);
@@ -89,14 +89,14 @@ impl RecoverySetup<'_> {
         };
         let order = serde_json::to_vec_pretty(&self.order()).map_err(io::Error::other);
         write(
-            ORDER,
-            &order.map_err(Error::file("write", &self.data.join(ORDER)))?,
+            RECOVERY_PLAN_FILE,
+            &order.map_err(Error::file("write", &self.data.join(RECOVERY_PLAN_FILE)))?,
         )?;
 
         // The target of an earlier recovery would be a second one, which the server rejects.
         let old = read("postgresql.auto.conf")?.unwrap_or_default();
         let lines = old.split_inclusive(|byte| *byte == b'\n');
-        let kept = lines.filter(|line| !line.trim_ascii_start().starts_with(b"recovery_target"));
+        let kept = lines.filter(|text_line| !text_line.trim_ascii_start().starts_with(b"recovery_target"));
         let mut text: Vec<u8> = kept.flatten().copied().collect();
         text.extend(b"\n# Written by pgctl restore.\n");
         let mut all = self.settings(pgctl, config_file);
@@ -122,7 +122,7 @@ impl RecoverySetup<'_> {
                 text.extend(b"recovery_min_apply_delay = '0'\n");
             }
             if config_file.is_none() {
-                text.extend(format!("recovery_end_command = 'rm -rf {HANDOVER}'\n").bytes());
+                text.extend(format!("recovery_end_command = 'rm -rf {HANDOVER_DIR}'\n").bytes());
             }
             write(AGENT_SETTINGS, &text)?;
         }
@@ -135,11 +135,11 @@ impl RecoverySetup<'_> {
         let restore_command = format!(
             "{} wal get --order {} --config {} --repository {} %f %p",
             quoted(pgctl),
-            quoted(&self.data.join(ORDER)),
+            quoted(&self.data.join(RECOVERY_PLAN_FILE)),
             quoted(config_file.unwrap_or(&handover_config(self.data))),
             quoted(Path::new(&self.config.name))
         );
-        let place = |name: &str| self.data.join(name).display().to_string();
+        let data_path = |name: &str| self.data.join(name).display().to_string();
         let mut all = vec![
             ("restore_command", restore_command),
             ("archive_mode", "off".to_owned()),
@@ -147,8 +147,8 @@ impl RecoverySetup<'_> {
             ("primary_conninfo", String::new()),
             ("primary_slot_name", String::new()),
             ("synchronous_standby_names", String::new()),
-            ("hba_file", place("pg_hba.conf")),
-            ("ident_file", place("pg_ident.conf")),
+            ("hba_file", data_path("pg_hba.conf")),
+            ("ident_file", data_path("pg_ident.conf")),
             ("log_directory", "log".to_owned()),
         ];
         all.extend(self.plan.target_settings(self.inventory));
@@ -159,8 +159,8 @@ impl RecoverySetup<'_> {
     fn readable_path(&self) -> Option<&Path> {
         let path = self.config.path.as_deref().filter(|_| !self.config.encrypts())?;
         let wal = path
-            .join(self.line.cluster())
-            .join(self.line.incarnation())
+            .join(self.incarnation.cluster())
+            .join(self.incarnation.incarnation())
             .join("wal");
         (os_account::open(path.join(MARKER)).is_ok() && os_account::open(wal).is_ok()).then_some(path)
     }
@@ -176,9 +176,9 @@ impl RecoverySetup<'_> {
     /// # Errors
     /// Required WAL is missing or damaged, or a file could not be written.
     pub async fn hand_over(&self) -> Result<u64, Error> {
-        let directory = self.data.join(HANDOVER);
+        let directory = self.data.join(HANDOVER_DIR);
         // The backup contains one if its cluster was bootstrapped from an unfinished recovery.
-        or_absent(os_account::remove_dir_all(&directory)).map_err(Error::file("remove", &directory))?;
+        ignore_not_found(os_account::remove_dir_all(&directory)).map_err(Error::file("remove", &directory))?;
         os_account::create_dir_all(&directory).map_err(Error::file("create", &directory))?;
         let readable = self.readable_path();
         let config = RepositoryConfig::directory(&self.config.name, readable.unwrap_or(&directory));
@@ -190,7 +190,7 @@ impl RecoverySetup<'_> {
                     .await?;
             // The prefetcher reads any number of nearly empty segments beyond the target, and would stop at the end
             // of the copy.
-            if *target != Target::Latest && self.backup.server_version >= PREFETCH_VERSION {
+            if *target != RecoveryTarget::Latest && self.backup.server_version >= PREFETCH_VERSION {
                 let path = self.data.join(AGENT_SETTINGS);
                 os_account::scope(|| File::options().append(true).create(true).open(&path))
                     .and_then(|mut file| writeln!(file, "recovery_prefetch = 'off'"))
@@ -208,7 +208,7 @@ impl RecoverySetup<'_> {
     }
 }
 
-impl Plan {
+impl RestorePlan {
     /// The server settings that select the recovery target and its timeline.
     #[must_use]
     pub fn target_settings(&self, inventory: &Inventory) -> Vec<(&'static str, String)> {
@@ -220,12 +220,12 @@ impl Plan {
             "current".to_owned()
         };
         let target = match &self.target {
-            Target::Latest => None,
-            Target::Immediate => Some(("recovery_target", "immediate".to_owned())),
-            Target::Time(us) => Some(("recovery_target_time", timestamp::show_exactly(*us))),
-            Target::Lsn(lsn) => Some(("recovery_target_lsn", lsn.to_string())),
-            Target::Xid(xid) => Some(("recovery_target_xid", xid.to_string())),
-            Target::Name(name) => Some(("recovery_target_name", name.clone())),
+            RecoveryTarget::Latest => None,
+            RecoveryTarget::Immediate => Some(("recovery_target", "immediate".to_owned())),
+            RecoveryTarget::Time(us) => Some(("recovery_target_time", timestamp::format_micros(*us))),
+            RecoveryTarget::Lsn(lsn) => Some(("recovery_target_lsn", lsn.to_string())),
+            RecoveryTarget::Xid(xid) => Some(("recovery_target_xid", xid.to_string())),
+            RecoveryTarget::Name(name) => Some(("recovery_target_name", name.clone())),
         };
         target
             .into_iter()
@@ -236,10 +236,10 @@ impl Plan {
 
 /// The file that `restore_command` reads instead of `node.toml`.
 fn handover_config(data: &Path) -> PathBuf {
-    data.join(HANDOVER).join("repository.toml")
+    data.join(HANDOVER_DIR).join("repository.toml")
 }
 
-fn or_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
@@ -247,7 +247,7 @@ fn or_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 fn value_of<'a>(settings: &'a str, name: &str) -> Option<&'a str> {
-    let mut settings = settings.lines().filter_map(|line| line.split_once('='));
+    let mut settings = settings.lines().filter_map(|text_line| text_line.split_once('='));
     settings
         .rfind(|(key, _)| key.trim() == name)?
         .1

@@ -3,10 +3,10 @@
 use crate::cipher::Secret;
 use crate::config::RepositoryConfig;
 use crate::encryption::{data_keys, recorded_key, seal_record};
-use crate::envelope::{self, Kind, Packing};
+use crate::envelope::{self, Kind, Encoding};
 use crate::error::Error;
 use crate::keys::{self, WrappedKey};
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::store::Store;
 use bytes::Bytes;
 use serde::Serialize;
@@ -41,11 +41,11 @@ pub async fn rekey(
 /// As [`rekey`].
 pub async fn rekey_only(
     config: &RepositoryConfig,
-    lines: &[Line],
+    incarnations: &[IncarnationKey],
     old: &Secret,
     progress: impl FnMut(Rekeyed),
 ) -> Result<Rekeyed, Error> {
-    rotate(&Store::connect(config).await?, config, lines, old, progress).await
+    rotate(&Store::connect(config).await?, config, incarnations, old, progress).await
 }
 
 pub(crate) async fn rekey_in(
@@ -57,11 +57,11 @@ pub(crate) async fn rekey_in(
     rotate(store, config, &all_lines(store).await?, old, progress).await
 }
 
-pub(crate) async fn all_lines(store: &Store) -> Result<Vec<Line>, Error> {
+pub(crate) async fn all_lines(store: &Store) -> Result<Vec<IncarnationKey>, Error> {
     let mut lines = Vec::new();
-    for cluster in store.folders("").await? {
-        let incarnations = store.folders(&cluster).await?;
-        lines.extend(incarnations.iter().map(|it| Line::of_parts(&cluster, it)));
+    for cluster in store.list_dirs("").await? {
+        let incarnations = store.list_dirs(&cluster).await?;
+        lines.extend(incarnations.iter().map(|it| IncarnationKey::from_parts(&cluster, it)));
     }
     Ok(lines)
 }
@@ -97,7 +97,7 @@ impl Rotation<'_> {
     fn seal(&self, key: &str, data: &Secret) -> Result<Bytes, Error> {
         let name = name_of(key);
         let sealed = keys::wrap(&self.new, data, name).and_then(|json| {
-            envelope::seal(Kind::Key, name, BTreeMap::new(), &json, None, &Packing::plain())
+            envelope::seal(Kind::Key, name, BTreeMap::new(), &json, None, &Encoding::plain())
         });
         sealed.map(Bytes::from).map_err(|why| self.error(why))
     }
@@ -117,16 +117,16 @@ fn name_of(key: &str) -> &str {
 async fn rotate(
     store: &Store,
     config: &RepositoryConfig,
-    lines: &[Line],
+    incarnations: &[IncarnationKey],
     old: &Secret,
     mut progress: impl FnMut(Rekeyed),
 ) -> Result<Rekeyed, Error> {
-    let no = |why: String| Error::Key {
+    let key_error = |why: String| Error::Key {
         repository: config.name.clone(),
         why,
     };
-    let new = keys::operators(config).await.map_err(no)?.ok_or_else(|| {
-        no("no encryption key is configured; set the new key in the configuration".to_owned())
+    let new = keys::load_repository_key(config).await.map_err(key_error)?.ok_or_else(|| {
+        key_error("no encryption key is configured; set the new key in the configuration".to_owned())
     })?;
     let new_id = new.id();
     let rotation = Rotation {
@@ -136,14 +136,14 @@ async fn rotate(
     };
 
     let mut encrypted = Vec::new();
-    for line in lines {
-        let recorded = recorded_key(store, line).await?;
+    for incarnation in incarnations {
+        let recorded = recorded_key(store, incarnation).await?;
         if !recorded
             .as_ref()
             .is_some_and(|id| *id == new_id || *id == old.id())
         {
             // An earlier version wrote no record, or rotated the key without updating it.
-            let keys = data_keys(store, line).await?;
+            let keys = data_keys(store, incarnation).await?;
             if recorded.is_none() && keys.is_empty() {
                 continue;
             }
@@ -151,16 +151,16 @@ async fn rotate(
                 rotation.pending(key, wrapped.as_ref())?;
             }
         }
-        encrypted.push((line, recorded));
+        encrypted.push((incarnation, recorded));
     }
 
     let (mut done, mut unreadable) = (Rekeyed::default(), None);
-    for (line, recorded) in encrypted {
+    for (incarnation, recorded) in encrypted {
         // The record comes first, so that writers with the old key stop before the data keys are listed.
         if recorded.as_ref() != Some(&new_id) {
-            store.replace(&line.encryption(), seal_record(&new_id)?).await?;
+            store.replace(&incarnation.encryption(), seal_record(&new_id)?).await?;
         }
-        for (key, wrapped) in data_keys(store, line).await? {
+        for (key, wrapped) in data_keys(store, incarnation).await? {
             progress(done);
             match rotation.pending(&key, wrapped.as_ref()) {
                 Ok(None) => done.already += 1,

@@ -4,11 +4,11 @@
 
 use crate::cipher::{Secret, random_name};
 use crate::config::RepositoryConfig;
-use crate::envelope::{self, HEADER_MAX, Header, Kind, Packing};
+use crate::envelope::{self, HEADER_MAX, Header, Kind, Encoding};
 use crate::error::Error;
 use crate::keys::{self, WrappedKey};
-use crate::layout::{Line, MARKER};
-use crate::store::{Created, Listed, Store};
+use crate::layout::{IncarnationKey, MARKER};
+use crate::store::{CreateOutcome, ListedObject, Store};
 use bytes::Bytes;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
@@ -21,11 +21,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub(crate) const FORMAT: u32 = 1;
 
 /// The number of small objects read concurrently. Latency dominates their read time.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// The content of `repository.json`, which is written when a repository is initialized.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Marker {
+pub(crate) struct RepositoryMarker {
     pub format: u32,
     /// The repository's unique ID.
     pub id: String,
@@ -41,12 +41,12 @@ pub(crate) struct Marker {
 #[derive(Debug, Clone)]
 pub struct Repository {
     pub(crate) store: Store,
-    packing: Packing,
-    operators_key: Option<Secret>,
+    encoding: Encoding,
+    repository_key: Option<Secret>,
     id: Arc<str>,
     data_keys: Arc<Mutex<BTreeMap<String, Secret>>>,
     /// The incarnation that this writer has claimed, and the number of its owner record.
-    pub(crate) claimed: Option<(Line, u64)>,
+    pub(crate) claimed: Option<(IncarnationKey, u64)>,
     /// See [`Repository::was_rejected`].
     pub(crate) rejected: Arc<AtomicBool>,
 }
@@ -58,99 +58,99 @@ impl Repository {
     /// Fails if the repository does not exist, has a newer format, or its key is unavailable.
     pub async fn open(config: &RepositoryConfig) -> Result<Repository, Error> {
         let store = Store::connect(config).await?;
-        let marker = read_marker(&store).await?.ok_or_else(|| Error::NotThisOne {
+        let marker = read_marker(&store).await?.ok_or_else(|| Error::WrongRepository {
             repository: config.name.clone(),
             why: format!(
                 "\"{MARKER}\" does not exist: the repository is not initialized, or its location is wrong \
                  (see \"pgctl repo adopt\")"
             ),
         })?;
-        Repository::with(config, store, marker).await
+        Repository::from_marker(config, store, marker).await
     }
 
     /// Opens a repository for writing. Initializes it if it is new, and checks that the store supports
-    /// create-if-absent. `known` is the ID that the caller last saw. The ID may differ only if an operator has declared
+    /// create-if-absent. `known_id` is the ID that the caller last saw. The ID may differ only if an operator has declared
     /// that repository lost.
     ///
     /// # Errors
-    /// Fails like [`Repository::open`], if the ID does not match `known`, or if the store overwrites existing objects.
-    pub async fn open_to_write(config: &RepositoryConfig, known: Option<&str>) -> Result<Repository, Error> {
+    /// Fails like [`Repository::open`], if the ID does not match `known_id`, or if the store overwrites existing objects.
+    pub async fn open_to_write(config: &RepositoryConfig, known_id: Option<&str>) -> Result<Repository, Error> {
         let store = Store::connect(config).await?;
-        let not_this_one = |why: String| Error::NotThisOne {
+        let wrong_repository = |why: String| Error::WrongRepository {
             repository: config.name.clone(),
             why,
         };
         let marker = match read_marker(&store).await? {
             Some(marker) => marker,
-            None => match known {
-                Some(known) => {
-                    return Err(not_this_one(format!(
+            None => match known_id {
+                Some(known_id) => {
+                    return Err(wrong_repository(format!(
                         "\"{MARKER}\" is missing: check that the volume is mounted. If the other files \
-                         still exist, run \"pgctl repo adopt --repository {0} --id {known}\". If all data \
+                         still exist, run \"pgctl repo adopt --repository {0} --id {known_id}\". If all data \
                          is permanently lost, run \"pgctl repo adopt --lost --repository {0}\".",
                         config.name
                     )));
                 }
-                None => begin(&store, config).await?,
+                None => initialize(&store, config).await?,
             },
         };
-        if let Some(known) = known
-            && known != marker.id
-            && !marker.in_place_of.iter().any(|lost| lost == known)
+        if let Some(known_id) = known_id
+            && known_id != marker.id
+            && !marker.in_place_of.iter().any(|lost| lost == known_id)
         {
-            return Err(not_this_one(format!(
-                "repository ID {} differs from the previously used ID {known}. Reconnect the previous \
+            return Err(wrong_repository(format!(
+                "repository ID {} differs from the previously used ID {known_id}. Reconnect the previous \
                  repository, or configure this one under another name. To replace a permanently lost \
                  repository, run: pgctl repo adopt --lost --repository {}",
                 marker.id, config.name
             )));
         }
-        probe(&store).await?;
-        let repository = Repository::with(config, store, marker).await?;
-        repository.keep_room().await;
+        check_conditional_writes(&store).await?;
+        let repository = Repository::from_marker(config, store, marker).await?;
+        repository.refill_ballast().await;
         Ok(repository)
     }
 
     /// Opens a repository in a store that a test provides.
     #[cfg(test)]
-    pub(crate) async fn over(inner: Arc<dyn object_store::ObjectStore>) -> Result<Repository, Error> {
-        Repository::over_as(&RepositoryConfig::directory("memory", "/"), inner).await
+    pub(crate) async fn from_store(inner: Arc<dyn object_store::ObjectStore>) -> Result<Repository, Error> {
+        Repository::from_store_with_config(&RepositoryConfig::directory("memory", "/"), inner).await
     }
 
     /// Like `over`, with the name and key from `config`. Its location is ignored.
     #[cfg(test)]
-    pub(crate) async fn over_as(
+    pub(crate) async fn from_store_with_config(
         config: &RepositoryConfig,
         inner: Arc<dyn object_store::ObjectStore>,
     ) -> Result<Repository, Error> {
-        let store = Store::over(&config.name, inner);
+        let store = Store::from_object_store(&config.name, inner);
         let marker = match read_marker(&store).await? {
             Some(marker) => marker,
-            None => begin(&store, config).await?,
+            None => initialize(&store, config).await?,
         };
-        Repository::with(config, store, marker).await
+        Repository::from_marker(config, store, marker).await
     }
 
-    async fn with(config: &RepositoryConfig, store: Store, marker: Marker) -> Result<Repository, Error> {
+    async fn from_marker(config: &RepositoryConfig, store: Store, marker: RepositoryMarker) -> Result<Repository, Error> {
         let repository = config.name.clone();
         if marker.format != FORMAT {
             let why = format!(
                 "unsupported repository format {} (this version supports format {FORMAT}); upgrade pgctl",
                 marker.format
             );
-            return Err(Error::NotThisOne { repository, why });
+            return Err(Error::WrongRepository { repository, why });
         }
-        let operators_key = keys::operators(config)
+        let repository_key = keys::load_repository_key(config)
             .await
             .map_err(|why| Error::Key { repository, why })?;
         Ok(Repository {
             store,
-            packing: Packing {
+            encoding: Encoding {
                 codec: config.compression,
                 level: config.compression_level,
                 key: None,
             },
-            operators_key,
+            repository_key,
             id: marker.id.into(),
             data_keys: Arc::default(),
             claimed: None,
@@ -171,11 +171,11 @@ impl Repository {
     }
 
     /// Lists the incarnations of a cluster that have objects in this repository.
-    pub async fn lines(&self, cluster: &str) -> Result<Vec<Line>, Error> {
-        let incarnations = self.store.folders(cluster).await?;
+    pub async fn incarnations(&self, cluster: &str) -> Result<Vec<IncarnationKey>, Error> {
+        let incarnations = self.store.list_dirs(cluster).await?;
         Ok(incarnations
             .iter()
-            .map(|it| Line::of_parts(cluster, it))
+            .map(|it| IncarnationKey::from_parts(cluster, it))
             .collect())
     }
 
@@ -183,67 +183,67 @@ impl Repository {
     ///
     /// # Errors
     /// The store does not list.
-    pub async fn all_lines(&self) -> Result<Vec<Line>, Error> {
+    pub async fn all_lines(&self) -> Result<Vec<IncarnationKey>, Error> {
         crate::rekey::all_lines(&self.store).await
     }
 
     pub(crate) fn key_id(&self) -> Option<String> {
-        self.operators_key.as_ref().map(Secret::id)
+        self.repository_key.as_ref().map(Secret::id)
     }
 
-    pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<Listed>, Error> {
+    pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<ListedObject>, Error> {
         self.store.list(prefix).await
     }
 
     /// A data key of that name, made now, with which [`Repository::create`] encrypts from here on. Fails without
     /// the current key, and does nothing in an unencrypted repository.
-    pub(crate) async fn encrypting(&self, line: &Line, name: &str) -> Result<Repository, Error> {
-        Box::pin(self.record_key(line)).await?;
-        let Some(operators) = &self.operators_key else {
+    pub(crate) async fn with_new_data_key(&self, incarnation: &IncarnationKey, name: &str) -> Result<Repository, Error> {
+        Box::pin(self.record_key(incarnation)).await?;
+        let Some(wrapping_key) = &self.repository_key else {
             return Ok(self.clone());
         };
-        let no = |why: &str| Error::Key {
+        let fail = |why: &str| Error::Key {
             repository: self.name().to_owned(),
             why: why.to_owned(),
         };
-        let data = Secret::random().ok_or_else(|| no("could not generate random bytes"))?;
+        let data = Secret::random().ok_or_else(|| fail("could not generate random bytes"))?;
         let name = format!(
             "{name}-{}",
-            random_name().ok_or_else(|| no("could not generate random bytes"))?
+            random_name().ok_or_else(|| fail("could not generate random bytes"))?
         );
-        let json = keys::wrap(operators, &data, &name).map_err(|why| no(&why))?;
-        self.create(line.key(&name), Kind::Key, &name, BTreeMap::new(), json)
+        let json = keys::wrap(wrapping_key, &data, &name).map_err(|why| fail(&why))?;
+        self.create(incarnation.key(&name), Kind::Key, &name, BTreeMap::new(), json)
             .await?;
-        let mut own = self.clone();
-        own.packing.key = Some((name, data));
-        Ok(own)
+        let mut writer = self.clone();
+        writer.encoding.key = Some((name, data));
+        Ok(writer)
     }
 
     /// Makes sure that this still is the repository that was opened, and that the data key is there with which it encrypts: without
     /// it nobody can read what was written. Gives whether it was gone; then it is there again, and nothing is lost.
     ///
     /// # Errors
-    /// [`Error::NotThisOne`] if it is empty, another one or taken over; [`Error::KeyRejected`]; or the store does not answer.
-    pub async fn keep_data_key(&self, line: &Line) -> Result<bool, Error> {
+    /// [`Error::WrongRepository`] if it is empty, another one or taken over; [`Error::KeyRejected`]; or the store does not answer.
+    pub async fn ensure_data_key(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
         match read_marker(&self.store).await? {
             Some(marker) if marker.id == *self.id => {}
-            _ => return Err(self.not_ours()),
+            _ => return Err(self.wrong_repository_error()),
         }
-        tokio::try_join!(self.check_owner(), self.check_current_key(line, true))?;
-        let (Some(operators), Some((name, data))) = (&self.operators_key, &self.packing.key) else {
+        tokio::try_join!(self.check_owner(), self.check_current_key(incarnation, true))?;
+        let (Some(wrapping_key), Some((name, data))) = (&self.repository_key, &self.encoding.key) else {
             return Ok(false);
         };
-        let key = line.key(name);
+        let key = incarnation.key(name);
         match self.header(&key).await {
             Ok(_) => return Ok(false),
             Err(Error::Missing { .. } | Error::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
-        let json = keys::wrap(operators, data, name).map_err(|why| Error::Key {
+        let json = keys::wrap(wrapping_key, data, name).map_err(|why| Error::Key {
             repository: self.name().to_owned(),
             why,
         })?;
-        self.put_in_place(&key, Kind::Key, name, BTreeMap::new(), json)
+        self.replace_object(&key, Kind::Key, name, BTreeMap::new(), json)
             .await?;
         Ok(true)
     }
@@ -256,7 +256,7 @@ impl Repository {
         name: &str,
         about: BTreeMap<String, String>,
         content: impl AsRef<[u8]> + Send + 'static,
-    ) -> Result<(Created, u64), Error> {
+    ) -> Result<(CreateOutcome, u64), Error> {
         self.create_hashed(key, kind, name, about, content, None).await
     }
 
@@ -268,9 +268,9 @@ impl Repository {
         name: &str,
         about: BTreeMap<String, String>,
         content: impl AsRef<[u8]> + Send + 'static,
-        known: Option<String>,
-    ) -> Result<(Created, u64), Error> {
-        let object = self.sealed(kind, name, about, content, known).await?;
+        known_hash: Option<String>,
+    ) -> Result<(CreateOutcome, u64), Error> {
+        let object = self.encode_object(kind, name, about, content, known_hash).await?;
         let bytes = object.len() as u64;
         self.check_write(&key, &object).await?;
         let created = self.store.create(&key, object).await?;
@@ -279,7 +279,7 @@ impl Repository {
 
     /// Atomically creates or replaces an object, so that readers see either the old or the new one. Use it only for
     /// objects that are known to be damaged or unused.
-    pub(crate) async fn put_in_place(
+    pub(crate) async fn replace_object(
         &self,
         key: &str,
         kind: Kind,
@@ -287,34 +287,34 @@ impl Repository {
         about: BTreeMap<String, String>,
         content: impl AsRef<[u8]> + Send + 'static,
     ) -> Result<u64, Error> {
-        let object = self.sealed(kind, name, about, content, None).await?;
+        let object = self.encode_object(kind, name, about, content, None).await?;
         let bytes = object.len() as u64;
         self.check_write(key, &object).await?;
         self.store.replace(key, object).await?;
         Ok(bytes)
     }
 
-    pub(crate) async fn sealed(
+    pub(crate) async fn encode_object(
         &self,
         kind: Kind,
         name: &str,
         about: BTreeMap<String, String>,
         content: impl AsRef<[u8]> + Send + 'static,
-        known: Option<String>,
+        known_hash: Option<String>,
     ) -> Result<Bytes, Error> {
-        let (packing, owned) = (self.packing.clone(), name.to_owned());
+        let (encoding, owned) = (self.encoding.clone(), name.to_owned());
         // Small objects are not compressed, so that they can be read with `head` and `cat`.
-        let packing = match kind {
+        let encoding = match kind {
             // A data key is already wrapped, and must be readable without another data key.
-            Kind::Key => Packing::plain(),
-            Kind::Backup | Kind::History | Kind::Label | Kind::Pin | Kind::Mark | Kind::Evidence => Packing {
+            Kind::Key => Encoding::plain(),
+            Kind::Backup | Kind::History | Kind::Label | Kind::Pin | Kind::Mark | Kind::Evidence => Encoding {
                 codec: crate::codec::Codec::None,
-                ..packing
+                ..encoding
             },
-            Kind::Segment | Kind::Partial | Kind::Part | Kind::Manifest => packing,
+            Kind::Segment | Kind::Partial | Kind::Part | Kind::Manifest => encoding,
         };
         let sealing = tokio::task::spawn_blocking(move || {
-            envelope::seal(kind, &owned, about, content.as_ref(), known, &packing)
+            envelope::seal(kind, &owned, about, content.as_ref(), known_hash, &encoding)
         });
         let sealed = sealing.await.map_err(|error| error.to_string()).and_then(|it| it);
         sealed.map(Bytes::from).map_err(|why| Error::Refused {
@@ -326,13 +326,13 @@ impl Repository {
     /// Reads an object's header, and checks the object's length against it. Returns [`Error::Missing`] only if the
     /// store still holds this repository.
     pub(crate) async fn header(&self, key: &str) -> Result<Header, Error> {
-        let Some((beginning, all)) = self.store.beginning(key, HEADER_MAX as u64).await? else {
-            return Err(self.truly_missing(key).await);
+        let Some((head, object_bytes)) = self.store.read_head(key, HEADER_MAX as u64).await? else {
+            return Err(self.missing_error(key).await);
         };
-        let (header, start) = envelope::header(&beginning).map_err(|why| self.damaged(key, why))?;
-        if all != start as u64 + header.stored {
+        let (header, start) = envelope::header(&head).map_err(|why| self.damaged(key, why))?;
+        if object_bytes != start as u64 + header.stored {
             let why = format!(
-                "object size is {all} bytes, expected {}",
+                "object size is {object_bytes} bytes, expected {}",
                 start as u64 + header.stored
             );
             return Err(self.damaged(key, why));
@@ -343,7 +343,7 @@ impl Repository {
     /// Reads and verifies an object. Returns [`Error::Missing`] only if the store still holds this repository.
     pub(crate) async fn read(&self, key: &str) -> Result<(Header, Vec<u8>), Error> {
         let Some(object) = self.store.get(key).await? else {
-            return Err(self.truly_missing(key).await);
+            return Err(self.missing_error(key).await);
         };
         let (header, _) = envelope::header(&object).map_err(|why| self.damaged(key, why))?;
         let data_key = match &header.cipher {
@@ -358,7 +358,7 @@ impl Repository {
     /// Like [`Repository::create`], for a key with a unique ID that only this writer uses. An existing object with the
     /// same content is the result of an earlier request whose reply was lost. Confirms that the store has the object,
     /// and returns its stored size.
-    pub(crate) async fn create_own(
+    pub(crate) async fn create_unique(
         &self,
         key: String,
         kind: Kind,
@@ -367,20 +367,20 @@ impl Repository {
         hash: String,
     ) -> Result<u64, Error> {
         let object = self
-            .sealed(kind, name, BTreeMap::new(), content, Some(hash.clone()))
+            .encode_object(kind, name, BTreeMap::new(), content, Some(hash.clone()))
             .await?;
         let bytes = object.len() as u64;
-        self.create_sealed(&key, object, &hash).await.map(|()| bytes)
+        self.create_unique_encoded(&key, object, &hash).await.map(|()| bytes)
     }
 
-    /// Like [`Repository::create_own`], for an object already encoded by [`Repository::sealed`].
-    pub(crate) async fn create_sealed(&self, key: &str, object: Bytes, hash: &str) -> Result<(), Error> {
+    /// Like [`Repository::create_unique`], for an object already encoded by [`Repository::encode_object`].
+    pub(crate) async fn create_unique_encoded(&self, key: &str, object: Bytes, hash: &str) -> Result<(), Error> {
         self.check_write(key, &object).await?;
         self.store.create(key, object).await?;
         match self.header(key).await {
             Ok(header) if header.hash == hash => Ok(()),
             Ok(_) => Err(self.damaged(key, "object already exists with different content: duplicate ID")),
-            Err(error) if error.is_missing() => Err(self.forgetful(key)),
+            Err(error) if error.is_missing() => Err(self.lost_write_error(key)),
             Err(error) => Err(error),
         }
     }
@@ -391,9 +391,9 @@ impl Repository {
         key: String,
         kind: Kind,
         name: &str,
-        what: &impl Serialize,
-    ) -> Result<Created, Error> {
-        let json = serde_json::to_vec_pretty(what).map_err(|error| Error::Refused {
+        value: &impl Serialize,
+    ) -> Result<CreateOutcome, Error> {
+        let json = serde_json::to_vec_pretty(value).map_err(|error| Error::Refused {
             name: name.to_owned(),
             why: error.to_string(),
         })?;
@@ -417,11 +417,11 @@ impl Repository {
             let read = self.read_json(&listed.key).await;
             (listed.key, read)
         });
-        let mut reads = futures::stream::iter(reads).buffered(AT_ONCE);
+        let mut reads = futures::stream::iter(reads).buffered(CONCURRENCY);
         let mut found = Vec::new();
         while let Some((key, read)) = reads.next().await {
             match read {
-                Ok(one) => found.push((key, one)),
+                Ok(value) => found.push((key, value)),
                 Err(error) if error.is_missing() => {}
                 Err(error) => return Err(error),
             }
@@ -443,41 +443,41 @@ impl Repository {
         self.store.delete(key).await
     }
 
-    pub(crate) async fn data_key(&self, of: &str, name: &str) -> Result<Secret, Error> {
-        let known = self
+    pub(crate) async fn data_key(&self, object_key: &str, name: &str) -> Result<Secret, Error> {
+        let cached = self
             .data_keys
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .get(name)
             .cloned();
-        if let Some(key) = known {
+        if let Some(key) = cached {
             return Ok(key);
         }
-        let no = |why: String| Error::Key {
+        let fail = |why: String| Error::Key {
             repository: self.name().to_owned(),
             why,
         };
-        let operators = self.operators_key.as_ref().ok_or_else(|| {
-            no(format!(
-                "object \"{of}\" is encrypted; provide the key with key_file, key_variable or key_command"
+        let wrapping_key = self.repository_key.as_ref().ok_or_else(|| {
+            fail(format!(
+                "object \"{object_key}\" is encrypted; provide the key with key_file, key_variable or key_command"
             ))
         })?;
-        let line =
-            Line::of_key(of).ok_or_else(|| no(format!("object \"{of}\" belongs to no incarnation")))?;
-        let key = line.key(name);
+        let incarnation =
+            IncarnationKey::from_object_key(object_key).ok_or_else(|| fail(format!("object \"{object_key}\" belongs to no incarnation")))?;
+        let key = incarnation.key(name);
         let object = self
             .store
             .get(&key)
             .await?
-            .ok_or_else(|| no(format!("data key \"{key}\" does not exist")))?;
+            .ok_or_else(|| fail(format!("data key \"{key}\" does not exist")))?;
         let (_, json) = envelope::open(&object, None).map_err(|why| self.damaged(&key, why))?;
         let wrapped: WrappedKey =
             serde_json::from_slice(&json).map_err(|error| self.damaged(&key, error.to_string()))?;
-        let data = operators.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
-            no(format!(
+        let data = wrapping_key.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
+            fail(format!(
                 "data key \"{key}\" is encrypted with key {}, but the configured key is {}",
                 wrapped.by,
-                operators.id()
+                wrapping_key.id()
             ))
         })?;
         self.data_keys
@@ -489,27 +489,27 @@ impl Repository {
 
     /// Returns the error for an object that was not found. A store whose mount or bucket is gone reports every object
     /// as missing, so this checks the repository marker first.
-    pub(crate) async fn truly_missing(&self, key: &str) -> Error {
+    pub(crate) async fn missing_error(&self, key: &str) -> Error {
         match read_marker(&self.store).await {
             Ok(Some(marker)) if marker.id == *self.id => Error::Missing {
                 repository: self.name().to_owned(),
                 key: key.to_owned(),
             },
-            Ok(_) => self.not_ours(),
+            Ok(_) => self.wrong_repository_error(),
             Err(error) => error,
         }
     }
 
-    fn not_ours(&self) -> Error {
-        Error::NotThisOne {
+    fn wrong_repository_error(&self) -> Error {
+        Error::WrongRepository {
             repository: self.name().to_owned(),
             why: format!("\"{MARKER}\" is missing or was replaced; check that the volume is still mounted"),
         }
     }
 
     /// Returns the error for an object that is missing although the store acknowledged its write.
-    pub(crate) fn forgetful(&self, key: &str) -> Error {
-        Error::NotThisOne {
+    pub(crate) fn lost_write_error(&self, key: &str) -> Error {
+        Error::WrongRepository {
             repository: self.name().to_owned(),
             why: format!(
                 "storage acknowledged the write of \"{key}\", but the object is missing; nothing is \
@@ -527,7 +527,7 @@ impl Repository {
     }
 }
 
-pub(crate) async fn read_marker(store: &Store) -> Result<Option<Marker>, Error> {
+pub(crate) async fn read_marker(store: &Store) -> Result<Option<RepositoryMarker>, Error> {
     let Some(object) = store.get(MARKER).await? else {
         return Ok(None);
     };
@@ -541,32 +541,32 @@ pub(crate) async fn read_marker(store: &Store) -> Result<Option<Marker>, Error> 
 }
 
 /// Initializes an empty store as a repository. If several processes race, one wins and all return its marker.
-async fn begin(store: &Store, config: &RepositoryConfig) -> Result<Marker, Error> {
-    let no = |why: String| Error::NotThisOne {
+async fn initialize(store: &Store, config: &RepositoryConfig) -> Result<RepositoryMarker, Error> {
+    let fail = |why: String| Error::WrongRepository {
         repository: store.name.to_string(),
         why,
     };
-    let id = random_name().ok_or_else(|| no("could not generate random bytes".to_owned()))?;
-    let marker = Marker {
+    let id = random_name().ok_or_else(|| fail("could not generate random bytes".to_owned()))?;
+    let marker = RepositoryMarker {
         format: FORMAT,
         id,
         in_place_of: Vec::new(),
         encrypted: config.encrypts(),
     };
-    let json = serde_json::to_vec(&marker).map_err(|error| no(error.to_string()))?;
+    let json = serde_json::to_vec(&marker).map_err(|error| fail(error.to_string()))?;
     store.create(MARKER, Bytes::from(json)).await?;
     read_marker(store)
         .await?
-        .ok_or_else(|| no(format!("\"{MARKER}\" is missing after a successful write")))
+        .ok_or_else(|| fail(format!("\"{MARKER}\" is missing after a successful write")))
 }
 
 /// Checks that creating an object never overwrites one. Two primaries must never replace each other's WAL.
-async fn probe(store: &Store) -> Result<(), Error> {
-    let no = |why: &str| Error::NotThisOne {
+async fn check_conditional_writes(store: &Store) -> Result<(), Error> {
+    let fail = |why: &str| Error::WrongRepository {
         repository: store.name.to_string(),
         why: why.to_owned(),
     };
-    let name = random_name().ok_or_else(|| no("could not generate random bytes"))?;
+    let name = random_name().ok_or_else(|| fail("could not generate random bytes"))?;
     let key = format!("probe/{name}");
     // The first result is ignored, because a retry after a lost reply reports an existing object. Only the second
     // create must fail.
@@ -574,8 +574,8 @@ async fn probe(store: &Store) -> Result<(), Error> {
     let second = store.create(&key, Bytes::from_static(b"second")).await?;
     let kept = store.get(&key).await?;
     store.delete(&key).await?;
-    if second != Created::Exists || kept.as_deref() != Some(b"first") {
-        return Err(no(
+    if second != CreateOutcome::Exists || kept.as_deref() != Some(b"first") {
+        return Err(fail(
             "storage ignores conditional writes (create-if-absent) or loses acknowledged writes; use \
              different storage",
         ));

@@ -1,21 +1,21 @@
 //! Copies the WAL of one recovery into a local, unencrypted repository.
 //!
 //! A server that root restored runs under an account that has neither the repository's key nor its credentials. The copy
-//! has the same repository id, so the same [`RecoveryOrder`] applies: a missing segment still stops the recovery.
+//! has the same repository id, so the same [`RecoveryPlan`] applies: a missing segment still stops the recovery.
 
 use crate::config::RepositoryConfig;
 use crate::error::Error;
 use crate::inventory::Inventory;
-use crate::layout::{Line, MARKER};
-use crate::plan::Target;
+use crate::layout::{IncarnationKey, MARKER};
+use crate::restore_plan::RecoveryTarget;
 use crate::read_ahead::ReadAhead;
-use crate::recovery::RecoveryOrder;
+use crate::recovery::RecoveryPlan;
 use crate::repository::Repository;
 use crate::store::Store;
-use crate::wal::Fetched;
+use crate::wal::FetchedWal;
 use crate::wal_name::{Segment, WalName};
-use crate::wal_records::Pages;
-use crate::whereabouts::is_reached;
+use crate::wal_records::RecordReader;
+use crate::target_search::stops_at_record;
 use agent_core::pg::{Lsn, TimelineId};
 use std::collections::VecDeque;
 use tokio::task::JoinHandle;
@@ -23,9 +23,9 @@ use tokio::task::JoinHandle;
 /// Number of segments that are written concurrently.
 const CONCURRENCY: usize = 3;
 /// Number of segments that are copied after the one with the target. Records span segments, and the server reads ahead.
-const MARGIN: usize = 2;
+const MARGIN_SEGMENTS: usize = 2;
 
-impl RecoveryOrder {
+impl RecoveryPlan {
     /// Copies all timeline histories, and the segments up to `target`, into the empty directory of `destination`.
     /// `consistent` is the end of the base backup. Returns the number of segments.
     ///
@@ -35,7 +35,7 @@ impl RecoveryOrder {
         &self,
         source: &Repository,
         inventory: &Inventory,
-        target: &Target,
+        target: &RecoveryTarget,
         consistent: Lsn,
         destination: &RepositoryConfig,
     ) -> Result<u64, Error> {
@@ -48,7 +48,7 @@ impl RecoveryOrder {
             Repository::open(&destination).await
         }))
         .await?;
-        let line = Line::of_parts(&self.cluster, &self.incarnation);
+        let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
 
         let newest = inventory
             .histories
@@ -58,12 +58,12 @@ impl RecoveryOrder {
         for timeline in (2..=newest).map(TimelineId) {
             let name = WalName::History(timeline);
             if let Some(file) = self.fetch(source, name).await? {
-                let storing = store(local.clone(), line.history(timeline), name, file);
+                let storing = store_file(local.clone(), incarnation.history(timeline), name, file);
                 joined(spawn_as_account(&directory, storing)).await?;
             }
         }
 
-        let mut ahead = ReadAhead::new(self.clone(), source.clone());
+        let mut read_ahead = ReadAhead::new(self.clone(), source.clone());
         let mut copied = 0;
         let mut remaining: Option<usize> = None;
         let mut storing = VecDeque::new();
@@ -71,7 +71,7 @@ impl RecoveryOrder {
             if remaining == Some(0) {
                 break;
             }
-            let fetched = ahead.fetch(WalName::Segment(segment)).await;
+            let fetched = read_ahead.fetch(WalName::Segment(segment)).await;
             let file = match fetched {
                 Ok(Some(file)) => file,
                 Ok(None) => continue,
@@ -82,11 +82,11 @@ impl RecoveryOrder {
             let start = segment.start(self.segment_bytes.max(1));
             remaining = match remaining {
                 Some(count) => Some(count - 1),
-                None => contains_target(&file.content, start, target, consistent).then_some(MARGIN),
+                None => contains_target(&file.content, start, target, consistent).then_some(MARGIN_SEGMENTS),
             };
-            let work = store(
+            let work = store_file(
                 local.clone(),
-                line.segment(segment),
+                incarnation.segment(segment),
                 WalName::Segment(segment),
                 file,
             );
@@ -155,8 +155,8 @@ async fn joined<T>(task: JoinHandle<T>) -> T {
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-async fn store(local: Repository, key: String, name: WalName, file: Fetched) -> Result<(), Error> {
-    let Fetched { header, content } = file;
+async fn store_file(local: Repository, key: String, name: WalName, file: FetchedWal) -> Result<(), Error> {
+    let FetchedWal { header, content } = file;
     local
         .create(key, header.kind, &name.to_string(), header.about, content)
         .await
@@ -164,19 +164,19 @@ async fn store(local: Repository, key: String, name: WalName, file: Fetched) -> 
 }
 
 /// Whether the recovery is certain to stop by the end of the segment that begins at `start`.
-fn contains_target(content: &[u8], start: Lsn, target: &Target, consistent: Lsn) -> bool {
+fn contains_target(content: &[u8], start: Lsn, target: &RecoveryTarget, consistent: Lsn) -> bool {
     if start.0 + (content.len() as u64) < consistent.0 {
         return false;
     }
     match target {
-        Target::Latest => return false,
-        Target::Immediate => return true,
+        RecoveryTarget::Latest => return false,
+        RecoveryTarget::Immediate => return true,
         _ => {}
     }
-    let mut pages = Pages::of(content);
-    pages.rest_of_a_record();
-    std::iter::from_fn(|| pages.record()).any(|record| {
-        let at = Lsn(start.0 + record.at as u64);
-        at >= consistent && !record.is_cut_off && is_reached(target, at, &record.bytes) == Some(true)
+    let mut pages = RecordReader::new(content);
+    pages.leading_continuation();
+    std::iter::from_fn(|| pages.next_record()).any(|record| {
+        let at = Lsn(start.0 + record.offset as u64);
+        at >= consistent && !record.is_truncated && stops_at_record(target, at, &record.bytes) == Some(true)
     })
 }

@@ -1,10 +1,10 @@
 //! Records which incarnation replaced another in a major upgrade, so that one retention policy covers both.
 
-use crate::catalogue::{Catalogue, chain, readable_backups};
+use crate::backup_metadata::{BackupMetadata, chain, readable_backups};
 use crate::envelope::Kind;
 use crate::error::Error;
 use crate::inventory::Inventory;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::listing::inventory_for;
 use crate::owner::owner;
 use crate::repository::Repository;
@@ -24,7 +24,7 @@ struct Successor {
 ///
 /// # Errors
 /// The store does not accept the record.
-pub async fn supersede(repository: &Repository, old: &Line, new: &Line, at_ms: i64) -> Result<(), Error> {
+pub async fn supersede(repository: &Repository, old: &IncarnationKey, new: &IncarnationKey, at_ms: i64) -> Result<(), Error> {
     let successor = Successor {
         cluster: new.cluster().to_owned(),
         incarnation: new.incarnation().to_owned(),
@@ -36,55 +36,55 @@ pub async fn supersede(repository: &Repository, old: &Line, new: &Line, at_ms: i
         .map(drop)
 }
 
-/// The record of `line`, unless a third cluster has taken `line` over since, as after a restore of the old version.
-async fn successor(repository: &Repository, line: &Line) -> Result<Option<Successor>, Error> {
-    let record = match repository.read_json::<Successor>(&line.successor()).await {
+/// The record of `incarnation`, unless a third cluster has taken `incarnation` over since, as after a restore of the old version.
+async fn successor(repository: &Repository, incarnation: &IncarnationKey) -> Result<Option<Successor>, Error> {
+    let record = match repository.read_json::<Successor>(&incarnation.successor()).await {
         Err(error) if error.is_missing() => return Ok(None),
         record => record?,
     };
-    let Some((_, later)) = owner(repository, line)
+    let Some((_, later)) = owner(repository, incarnation)
         .await?
         .filter(|(_, it)| it.at_ms > record.at_ms)
     else {
         return Ok(Some(record));
     };
-    let next = owner(repository, &Line::of_parts(&record.cluster, &record.incarnation)).await?;
+    let next = owner(repository, &IncarnationKey::from_parts(&record.cluster, &record.incarnation)).await?;
     Ok(next
         .is_some_and(|(_, it)| it.cluster_id == later.cluster_id)
         .then_some(record))
 }
 
-/// Returns the incarnations that replaced `line`, oldest first.
-pub(crate) async fn successors(repository: &Repository, line: &Line) -> Result<Vec<Line>, Error> {
-    let mut found: Vec<Line> = Vec::new();
+/// Returns the incarnations that replaced `incarnation`, oldest first.
+pub(crate) async fn successors(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<IncarnationKey>, Error> {
+    let mut found: Vec<IncarnationKey> = Vec::new();
     loop {
-        let last = found.last().unwrap_or(line);
+        let last = found.last().unwrap_or(incarnation);
         let key = last.successor();
         let Some(next) = successor(repository, last).await? else {
             return Ok(found);
         };
-        let next = Line::of_parts(&next.cluster, &next.incarnation);
-        if next == *line || found.contains(&next) {
+        let next = IncarnationKey::from_parts(&next.cluster, &next.incarnation);
+        if next == *incarnation || found.contains(&next) {
             return Err(repository.damaged(&key, "incarnation is its own successor"));
         }
         found.push(next);
     }
 }
 
-/// Returns the incarnations that `line` has replaced. An upgrade keeps the cluster's name, or appends `-VERSION` to it.
+/// Returns the incarnations that `incarnation` has replaced. An upgrade keeps the cluster's name, or appends `-VERSION` to it.
 ///
 /// # Errors
 /// Fails if the store is unavailable or a record is damaged.
-pub async fn predecessors(repository: &Repository, line: &Line) -> Result<Vec<Line>, Error> {
+pub async fn predecessors(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<IncarnationKey>, Error> {
     let without_version = |name: &&str| -> Option<usize> {
         let (rest, version) = name.rsplit_once('-')?;
         (!rest.is_empty() && version.parse::<u32>().is_ok()).then_some(rest.len())
     };
-    let names = std::iter::successors(Some(line.cluster()), |name| Some(&name[..without_version(name)?]));
+    let names = std::iter::successors(Some(incarnation.cluster()), |name| Some(&name[..without_version(name)?]));
     let mut found = Vec::new();
     for name in names.collect::<Vec<_>>() {
-        for other in repository.lines(name).await? {
-            if other != *line && successors(repository, &other).await?.contains(line) {
+        for other in repository.incarnations(name).await? {
+            if other != *incarnation && successors(repository, &other).await?.contains(incarnation) {
                 found.push(other);
             }
         }
@@ -92,29 +92,29 @@ pub async fn predecessors(repository: &Repository, line: &Line) -> Result<Vec<Li
     Ok(found)
 }
 
-/// Returns the complete, intact backups of the successors of `line`. Returns none if `line` was restored and is in use
+/// Returns the complete, intact backups of the successors of `incarnation`. Returns none if `incarnation` was restored and is in use
 /// again.
-pub(crate) async fn later_backups(
+pub(crate) async fn successor_backups(
     repository: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
     wal: &Inventory,
-) -> Result<Vec<Catalogue>, Error> {
+) -> Result<Vec<BackupMetadata>, Error> {
     let mut found = Vec::new();
-    let Some(record) = successor(repository, line).await? else {
+    let Some(record) = successor(repository, incarnation).await? else {
         return Ok(found);
     };
     let ended_ms = record.at_ms.saturating_add(LAST_WRITES_MS);
     if wal.written_ms.values().any(|written| *written > ended_ms) {
         return Ok(found);
     }
-    for successor in successors(repository, line).await? {
+    for successor in successors(repository, incarnation).await? {
         let (entries, _) = readable_backups(repository, &successor).await?;
         for entry in entries
             .iter()
             .filter(|entry| !entry.damaged_pages && chain(&entries, &entry.id).is_some())
         {
             if entry
-                .lacks(&inventory_for(repository, &successor, entry).await?)
+                .missing_wal(&inventory_for(repository, &successor, entry).await?)
                 .is_empty()
             {
                 found.push(entry.clone());
@@ -132,7 +132,7 @@ mod tests {
 
     #[tokio::test]
     async fn predecessors_are_found_across_renames_and_only_by_their_records() {
-        let repository = Repository::over(Arc::new(InMemory::new())).await.expect("opens");
+        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
         let lines = [
             ("db", "1"),
             ("db-17", "2"),
@@ -140,7 +140,7 @@ mod tests {
             ("db", "4"),
             ("db-18", "5"),
         ]
-        .map(|(name, incarnation)| Line::of_parts(name, incarnation));
+        .map(|(name, incarnation)| IncarnationKey::from_parts(name, incarnation));
         for (old, new) in [(0, 1), (1, 2), (3, 4)] {
             supersede(&repository, &lines[old], &lines[new], 0)
                 .await
@@ -153,11 +153,11 @@ mod tests {
     #[tokio::test]
     async fn a_predecessor_that_another_cluster_took_over_no_longer_belongs_to_the_successor() {
         use crate::owner::{Owner, foreign_owner, take_over};
-        let repository = Repository::over(Arc::new(InMemory::new())).await.expect("opens");
-        let (old, new) = (Line::of_parts("db", "1"), Line::of_parts("db", "2"));
-        let assign = async |line: &Line, id: &str, at_ms| {
+        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let (old, new) = (IncarnationKey::from_parts("db", "1"), IncarnationKey::from_parts("db", "2"));
+        let assign = async |incarnation: &IncarnationKey, id: &str, at_ms| {
             let cluster_id = id.to_owned();
-            take_over(&repository, line, &Owner { cluster_id, at_ms })
+            take_over(&repository, incarnation, &Owner { cluster_id, at_ms })
                 .await
                 .expect("is stored");
         };

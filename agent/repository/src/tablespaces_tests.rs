@@ -1,13 +1,13 @@
 //! Tests backing up, restoring and verifying servers with tablespaces.
 
-use crate::backup::{BackupFacts, BackupWriter};
-use crate::catalogue::Catalogue;
+use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup_metadata::BackupMetadata;
 use crate::config::RepositoryConfig;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::tablespaces::{Placed, Remap, place, sizes};
+use crate::tablespaces::{TablespaceMapping, TablespaceRemap, map_tablespaces, restored_sizes};
 use crate::tar::tests::{entry, link};
-use crate::unpack::{restore_into, restore_over};
+use crate::restore::{restore_into, restore_delta};
 use crate::verify::verify;
 use agent_core::pg::{Lsn, SystemId};
 use std::fs;
@@ -18,29 +18,29 @@ const MIB: u64 = 1 << 20;
 const VERSION: &str = "PG_17_202406281";
 const PAGE: usize = 8192;
 
-struct Rig {
+struct Fixture {
     folder: TempDir,
     repository: Repository,
 }
 
-impl Rig {
-    async fn new() -> Rig {
-        let folder = tempfile::tempdir().expect("a folder");
-        fs::create_dir(folder.path().join("repository")).expect("a folder");
-        let config = RepositoryConfig::directory("near", folder.path().join("repository"));
+impl Fixture {
+    async fn new() -> Fixture {
+        let dir = tempfile::tempdir().expect("a folder");
+        fs::create_dir(dir.path().join("repository")).expect("a folder");
+        let config = RepositoryConfig::directory("near", dir.path().join("repository"));
         let repository = Repository::open_to_write(&config, None).await.expect("opens");
-        Rig { folder, repository }
+        Fixture { folder: dir, repository }
     }
 
     fn at(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    fn line() -> Line {
-        Line::new("demo", SystemId(77))
+    fn incarnation() -> IncarnationKey {
+        IncarnationKey::new("demo", SystemId(77))
     }
 
-    async fn take(&self, id: &str, start: u64, parent: Option<&str>, files: &[Vec<u8>]) -> Catalogue {
+    async fn take(&self, id: &str, start: u64, parent: Option<&str>, files: &[Vec<u8>]) -> BackupMetadata {
         let manifest = format!(
             r#"{{"PostgreSQL-Backup-Manifest-Version": 2, "System-Identifier": 77, "Files": [],
                 "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}], "Manifest-Checksum": "x"}}"#,
@@ -52,9 +52,9 @@ impl Rig {
             entry("backup_manifest", b'0', manifest.as_bytes()),
             vec![0; 1024],
         ];
-        let facts = BackupFacts {
+        let identity = BackupIdentity {
             id: id.to_owned(),
-            line: Rig::line(),
+            incarnation: Fixture::incarnation(),
             system_id: SystemId(77),
             node: "n1".to_owned(),
             from_standby: true,
@@ -64,7 +64,7 @@ impl Rig {
             parent: parent.map(str::to_owned),
         };
         let repositories = std::slice::from_ref(&self.repository);
-        let mut writer = BackupWriter::begin(repositories, facts).await.expect("begins");
+        let mut writer = BackupWriter::begin(repositories, identity).await.expect("begins");
         for file in files.iter().chain(&end) {
             writer.write(file).await.expect("is taken");
         }
@@ -72,7 +72,7 @@ impl Rig {
     }
 
     /// Takes a full backup with two tablespaces.
-    async fn full(&self) -> Catalogue {
+    async fn full(&self) -> BackupMetadata {
         let files = [
             link("pg_tblspc/16384", "/srv/fast"),
             link("pg_tblspc/16385", "/srv/slow"),
@@ -93,7 +93,7 @@ impl Rig {
 
     /// Takes an incremental backup of it, in which one page has changed, one file and one tablespace are dropped, and
     /// one tablespace is new.
-    async fn increment(&self) -> Catalogue {
+    async fn incremental(&self) -> BackupMetadata {
         let mut changed: Vec<u8> = [0xd3ae_1f0d_u32, 1, 2, 1]
             .iter()
             .flat_map(|word| word.to_le_bytes())
@@ -119,22 +119,22 @@ impl Rig {
     }
 
     /// Maps each tablespace to `spaces/OID`.
-    fn places(&self, backup: &Catalogue) -> Vec<Placed> {
-        let remaps: Vec<Remap> = backup
+    fn temp_mappings(&self, backup: &BackupMetadata) -> Vec<TablespaceMapping> {
+        let remaps: Vec<TablespaceRemap> = backup
             .tablespaces
             .iter()
-            .map(|space| Remap::of(&space.location, &self.at("spaces").join(space.oid.to_string())))
+            .map(|tablespace| TablespaceRemap::new(&tablespace.location, &self.at("spaces").join(tablespace.oid.to_string())))
             .collect();
-        place(&backup.tablespaces, &remaps).expect("placed")
+        map_tablespaces(&backup.tablespaces, &remaps).expect("placed")
     }
 
-    async fn restore(&self, backup: &Catalogue, places: &[Placed]) -> Result<(), String> {
+    async fn restore(&self, backup: &BackupMetadata, mappings: &[TablespaceMapping]) -> Result<(), String> {
         fs::create_dir_all(self.at("data")).expect("a folder");
         restore_into(
             &self.repository,
             backup,
             &self.at("data"),
-            places,
+            mappings,
             |_| (),
             |_| Ok(()),
         )
@@ -153,51 +153,51 @@ fn remove(path: &Path) {
 }
 
 #[tokio::test]
-async fn tablespaces_come_back_where_they_are_wanted() {
-    let rig = Rig::new().await;
-    let backup = rig.full().await;
+async fn restores_tablespaces_to_mapped_locations() {
+    let fixture = Fixture::new().await;
+    let backup = fixture.full().await;
     let known: Vec<(u32, u64)> = backup
         .tablespaces
         .iter()
-        .map(|space| (space.oid, space.bytes))
+        .map(|tablespace| (tablespace.oid, tablespace.bytes))
         .collect();
     assert_eq!(known, [(16_384, 2 * PAGE as u64 + 13), (16_385, 4)]);
     let json = serde_json::to_string(&backup).expect("json");
-    assert_eq!(serde_json::from_str::<Catalogue>(&json).expect("read"), backup);
-    rig.restore(&backup, &rig.places(&backup))
+    assert_eq!(serde_json::from_str::<BackupMetadata>(&json).expect("read"), backup);
+    fixture.restore(&backup, &fixture.temp_mappings(&backup))
         .await
         .expect("restored");
-    let slow = rig.at("spaces/16385");
+    let slow = fixture.at("spaces/16385");
     assert_eq!(
-        fs::read_link(rig.at("data/pg_tblspc/16385")).expect("a link"),
+        fs::read_link(fixture.at("data/pg_tblspc/16385")).expect("a link"),
         slow
     );
     assert_eq!(
-        rig.read(&format!("spaces/16385/{VERSION}/5/3")),
+        fixture.read(&format!("spaces/16385/{VERSION}/5/3")),
         Some(b"slow".to_vec())
     );
     assert_eq!(
-        rig.read(&format!("data/pg_tblspc/16384/{VERSION}/5/2")),
+        fixture.read(&format!("data/pg_tblspc/16384/{VERSION}/5/2")),
         Some(b"dropped later".to_vec())
     );
-    assert!(rig.at("data/global/pg_control").exists());
+    assert!(fixture.at("data/global/pg_control").exists());
 }
 
 #[tokio::test]
-async fn an_increment_brings_its_own_tablespaces() {
-    let rig = Rig::new().await;
-    let full = rig.full().await;
-    let backup = rig.increment().await;
-    let oids: Vec<u32> = backup.tablespaces.iter().map(|space| space.oid).collect();
+async fn incremental_backup_determines_restored_tablespaces() {
+    let fixture = Fixture::new().await;
+    let full = fixture.full().await;
+    let backup = fixture.incremental().await;
+    let oids: Vec<u32> = backup.tablespaces.iter().map(|tablespace| tablespace.oid).collect();
     assert_eq!(oids, [16_384, 16_386]);
-    assert_eq!(sizes(&[&full, &backup]).1[0].bytes, full.tablespaces[0].bytes);
+    assert_eq!(restored_sizes(&[&full, &backup]).1[0].bytes, full.tablespaces[0].bytes);
     // The restore must not remove a directory that an agent has set aside.
-    let aside = rig.at("spaces/16384/PG_17_202406281.before-restore-x");
+    let aside = fixture.at("spaces/16384/PG_17_202406281.before-restore-x");
     fs::create_dir_all(&aside).expect("a folder");
-    rig.restore(&backup, &rig.places(&backup))
+    fixture.restore(&backup, &fixture.temp_mappings(&backup))
         .await
         .expect("restored");
-    let changed = rig
+    let changed = fixture
         .read(&format!("spaces/16384/{VERSION}/5/1"))
         .expect("is there");
     assert!(
@@ -205,95 +205,95 @@ async fn an_increment_brings_its_own_tablespaces() {
         "the changed page over the old one"
     );
     assert_eq!(
-        rig.read(&format!("spaces/16384/{VERSION}/5/2")),
+        fixture.read(&format!("spaces/16384/{VERSION}/5/2")),
         None,
         "a file that was dropped"
     );
     assert_eq!(
-        rig.read(&format!("spaces/16386/{VERSION}/5/4")),
+        fixture.read(&format!("spaces/16386/{VERSION}/5/4")),
         Some(b"new".to_vec())
     );
-    assert!(!rig.at("spaces/16385").exists() && !rig.at("data/pg_tblspc/16385").exists());
+    assert!(!fixture.at("spaces/16385").exists() && !fixture.at("data/pg_tblspc/16385").exists());
     assert!(aside.exists());
 }
 
 #[tokio::test]
-async fn what_cannot_be_placed_is_refused_before_anything_is_written() {
-    let rig = Rig::new().await;
-    let backup = rig.full().await;
-    let places = rig.places(&backup);
-    let said = rig
-        .restore(&backup, &places[..1])
+async fn rejects_bad_mapping_before_writing() {
+    let fixture = Fixture::new().await;
+    let backup = fixture.full().await;
+    let mappings = fixture.temp_mappings(&backup);
+    let message = fixture
+        .restore(&backup, &mappings[..1])
         .await
         .expect_err("one has no place");
     assert!(
-        said.contains("no location specified for tablespace 16385"),
-        "{said}"
+        message.contains("no location specified for tablespace 16385"),
+        "{message}"
     );
-    fs::create_dir_all(rig.at("spaces/16385/PG_17_1")).expect("a folder");
-    let said = rig.restore(&backup, &places).await.expect_err("it is in use");
-    assert!(said.contains("not empty"), "{said}");
-    assert!(!rig.at("spaces/16384").exists() && !rig.at("data/pg_tblspc").exists());
-    remove(&rig.at("spaces"));
-    let inside: Vec<Placed> = places
+    fs::create_dir_all(fixture.at("spaces/16385/PG_17_1")).expect("a folder");
+    let message = fixture.restore(&backup, &mappings).await.expect_err("it is in use");
+    assert!(message.contains("not empty"), "{message}");
+    assert!(!fixture.at("spaces/16384").exists() && !fixture.at("data/pg_tblspc").exists());
+    remove(&fixture.at("spaces"));
+    let inside: Vec<TablespaceMapping> = mappings
         .iter()
-        .map(|place| Placed {
-            to: rig.at("data/x").join(place.oid.to_string()),
-            ..place.clone()
+        .map(|mapping| TablespaceMapping {
+            to: fixture.at("data/x").join(mapping.oid.to_string()),
+            ..mapping.clone()
         })
         .collect();
-    rig.restore(&backup, &inside)
+    fixture.restore(&backup, &inside)
         .await
         .expect_err("in the data directory");
-    fs::create_dir_all(rig.at("data/global")).expect("a folder");
-    fs::write(rig.at("data/global/pg_control"), 77_u64.to_le_bytes()).expect("written");
-    let over = restore_over(
-        &rig.repository,
+    fs::create_dir_all(fixture.at("data/global")).expect("a folder");
+    fs::write(fixture.at("data/global/pg_control"), 77_u64.to_le_bytes()).expect("written");
+    let delta_result = restore_delta(
+        &fixture.repository,
         &backup,
-        &rig.at("data"),
+        &fixture.at("data"),
         &inside,
         |_| (),
         |_| Ok(()),
     )
     .await;
-    let said = over.expect_err("in the data directory").to_string();
-    assert!(said.contains("overlaps"), "{said}");
-    assert!(rig.at("data/global/pg_control").exists(), "nothing was touched");
+    let message = delta_result.expect_err("in the data directory").to_string();
+    assert!(message.contains("overlaps"), "{message}");
+    assert!(fixture.at("data/global/pg_control").exists(), "nothing was touched");
 }
 
 #[tokio::test]
-async fn damage_in_a_tablespace_is_found_and_not_restored() {
-    let rig = Rig::new().await;
-    let backup = rig.full().await;
-    let line = Rig::line();
-    let verified = verify(&rig.repository, &line, None, Some("full"), |_, _| {});
+async fn detects_damage_in_a_tablespace() {
+    let fixture = Fixture::new().await;
+    let backup = fixture.full().await;
+    let incarnation = Fixture::incarnation();
+    let verified = verify(&fixture.repository, &incarnation, None, Some("full"), |_, _| {});
     let verified = verified.await.expect("is read");
     assert_eq!((verified.backups, verified.tablespaces), (1, 2));
-    let part = rig.at("repository").join(Rig::line().part("full", 0));
+    let part = fixture.at("repository").join(Fixture::incarnation().part("full", 0));
     let mut bytes = fs::read(&part).expect("a part");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&part, bytes).expect("damaged");
-    let verified = verify(&rig.repository, &line, None, Some("full"), |_, _| {});
+    let verified = verify(&fixture.repository, &incarnation, None, Some("full"), |_, _| {});
     let findings = verified.await.expect("is read").findings;
     assert!(
         findings
             .iter()
-            .any(|finding| finding.key == Rig::line().part("full", 0))
+            .any(|finding| finding.key == Fixture::incarnation().part("full", 0))
     );
-    rig.restore(&backup, &rig.places(&backup))
+    fixture.restore(&backup, &fixture.temp_mappings(&backup))
         .await
         .expect_err("damaged");
-    assert!(!rig.at("data/global/pg_control").exists(), "it cannot be started");
+    assert!(!fixture.at("data/global/pg_control").exists(), "it cannot be started");
 }
 
 #[tokio::test]
-async fn only_tablespaces_are_linked_to() {
-    let rig = Rig::new().await;
+async fn rejects_links_other_than_tablespaces() {
+    let fixture = Fixture::new().await;
     for path in ["pg_wal", "base/5", "pg_tblspc/../x"] {
-        let facts = BackupFacts {
+        let identity = BackupIdentity {
             id: "bad".to_owned(),
-            line: Rig::line(),
+            incarnation: Fixture::incarnation(),
             system_id: SystemId(77),
             node: "n1".to_owned(),
             from_standby: true,
@@ -302,7 +302,7 @@ async fn only_tablespaces_are_linked_to() {
             begun_ms: 1,
             parent: None,
         };
-        let mut writer = BackupWriter::begin(std::slice::from_ref(&rig.repository), facts)
+        let mut writer = BackupWriter::begin(std::slice::from_ref(&fixture.repository), identity)
             .await
             .expect("begins");
         assert!(writer.write(&link(path, "/etc")).await.is_err(), "{path}");

@@ -3,7 +3,7 @@
 use crate::store::WRITE_MAX;
 
 /// The size of a header, and the alignment of file content.
-const BLOCK: usize = 512;
+const BLOCK_BYTES: usize = 512;
 
 /// A file, directory or link in the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(crate) struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum EntryKind {
     File,
-    Folder,
+    Directory,
     /// A symbolic link, with its target.
     Link(String),
 }
@@ -34,39 +34,39 @@ pub(crate) trait Visitor {
 
 /// Parses an archive incrementally, and passes its entries to a visitor.
 #[derive(Debug, Default)]
-pub(crate) struct Walker {
+pub(crate) struct TarParser {
     header: Vec<u8>,
     current: Option<Entry>,
-    left: u64,
+    remaining: u64,
     padding: u64,
     ended: bool,
 }
 
-impl Walker {
+impl TarParser {
     /// Parses the next bytes of the archive.
     pub(crate) fn feed(&mut self, mut bytes: &[u8], visitor: &mut impl Visitor) -> Result<(), String> {
         while !bytes.is_empty() {
             if let Some(entry) = &self.current
-                && self.left > 0
+                && self.remaining > 0
             {
-                let (piece, rest) = bytes.split_at(take(self.left, bytes.len()).min(WRITE_MAX));
+                let (piece, rest) = bytes.split_at(clamp_len(self.remaining, bytes.len()).min(WRITE_MAX));
                 visitor.content(entry, piece)?;
-                self.left -= piece.len() as u64;
+                self.remaining -= piece.len() as u64;
                 bytes = rest;
                 self.end_if_done(visitor)?;
             } else if self.padding > 0 {
-                let skipped = take(self.padding, bytes.len());
+                let skipped = clamp_len(self.padding, bytes.len());
                 self.padding -= skipped as u64;
                 visitor.framing(&bytes[..skipped]);
                 bytes = &bytes[skipped..];
             } else {
-                let wanted = (BLOCK - self.header.len()).min(bytes.len());
-                self.header.extend_from_slice(&bytes[..wanted]);
-                visitor.framing(&bytes[..wanted]);
-                bytes = &bytes[wanted..];
-                if self.header.len() == BLOCK {
+                let needed = (BLOCK_BYTES - self.header.len()).min(bytes.len());
+                self.header.extend_from_slice(&bytes[..needed]);
+                visitor.framing(&bytes[..needed]);
+                bytes = &bytes[needed..];
+                if self.header.len() == BLOCK_BYTES {
                     let header = std::mem::take(&mut self.header);
-                    self.take_header(&header, visitor)?;
+                    self.process_header(&header, visitor)?;
                 }
             }
         }
@@ -78,7 +78,7 @@ impl Walker {
         // pg_basebackup 13 and 14 do not pad the manifest that they append, so the second of the two
         // terminating zero blocks is incomplete.
         let is_trailer = self.ended && self.header.iter().all(|byte| *byte == 0);
-        if self.current.is_some() || self.left > 0 || !(self.header.is_empty() || is_trailer) {
+        if self.current.is_some() || self.remaining > 0 || !(self.header.is_empty() || is_trailer) {
             return Err("tar archive ends in the middle of a file".to_owned());
         }
         if !self.ended {
@@ -87,7 +87,7 @@ impl Walker {
         Ok(())
     }
 
-    fn take_header(&mut self, header: &[u8], visitor: &mut impl Visitor) -> Result<(), String> {
+    fn process_header(&mut self, header: &[u8], visitor: &mut impl Visitor) -> Result<(), String> {
         if header.iter().all(|byte| *byte == 0) {
             self.ended = true;
             return Ok(());
@@ -95,16 +95,16 @@ impl Walker {
         if self.ended {
             return Err("tar archive has data after its end marker".to_owned());
         }
-        let entry = parse(header)?;
-        self.left = entry.bytes;
-        self.padding = entry.bytes.next_multiple_of(BLOCK as u64) - entry.bytes;
+        let entry = parse_header(header)?;
+        self.remaining = entry.bytes;
+        self.padding = entry.bytes.next_multiple_of(BLOCK_BYTES as u64) - entry.bytes;
         visitor.begin(&entry)?;
         self.current = Some(entry);
         self.end_if_done(visitor)
     }
 
     fn end_if_done(&mut self, visitor: &mut impl Visitor) -> Result<(), String> {
-        if self.left == 0
+        if self.remaining == 0
             && let Some(entry) = self.current.take()
         {
             visitor.end(&entry)?;
@@ -113,35 +113,35 @@ impl Walker {
     }
 }
 
-fn take(left: u64, there: usize) -> usize {
-    usize::try_from(left).unwrap_or(usize::MAX).min(there)
+fn clamp_len(remaining: u64, available: usize) -> usize {
+    usize::try_from(remaining).unwrap_or(usize::MAX).min(available)
 }
 
-fn parse(header: &[u8]) -> Result<Entry, String> {
+fn parse_header(header: &[u8]) -> Result<Entry, String> {
     let sum: u64 = header
         .iter()
         .enumerate()
         .map(|(at, byte)| if (148..156).contains(&at) { b' ' } else { *byte })
         .map(u64::from)
         .sum();
-    if number(&header[148..156]) != Some(sum) {
+    if parse_number(&header[148..156]) != Some(sum) {
         return Err("incorrect checksum in tar header".to_owned());
     }
-    let name = text(&header[..100])?;
-    let prefix = text(&header[345..500])?;
+    let name = parse_text(&header[..100])?;
+    let prefix = parse_text(&header[345..500])?;
     let path = if prefix.is_empty() {
         name
     } else {
         format!("{prefix}/{name}")
     };
-    let path = safe(&path)?;
-    let wrong = |what: &str| format!("invalid {what} in tar header of \"{path}\"");
-    let mode = number(&header[100..108]).ok_or_else(|| wrong("mode"))?;
-    let bytes = number(&header[124..136]).ok_or_else(|| wrong("size"))?;
+    let path = sanitize_path(&path)?;
+    let invalid = |what: &str| format!("invalid {what} in tar header of \"{path}\"");
+    let mode = parse_number(&header[100..108]).ok_or_else(|| invalid("mode"))?;
+    let bytes = parse_number(&header[124..136]).ok_or_else(|| invalid("size"))?;
     let kind = match header[156] {
         b'0' | 0 => EntryKind::File,
-        b'5' => EntryKind::Folder,
-        b'2' => EntryKind::Link(text(&header[157..257])?),
+        b'5' => EntryKind::Directory,
+        b'2' => EntryKind::Link(parse_text(&header[157..257])?),
         other => {
             return Err(format!(
                 "tar entry \"{path}\" has unsupported type {:?}",
@@ -158,18 +158,18 @@ fn parse(header: &[u8]) -> Result<Entry, String> {
 }
 
 /// Normalizes a path, and rejects one that could escape the destination directory.
-pub(crate) fn safe(path: &str) -> Result<String, String> {
-    let words: Vec<&str> = path
+pub(crate) fn sanitize_path(path: &str) -> Result<String, String> {
+    let components: Vec<&str> = path
         .split('/')
-        .filter(|word| !word.is_empty() && *word != ".")
+        .filter(|component| !component.is_empty() && *component != ".")
         .collect();
-    if path.starts_with('/') || words.contains(&"..") {
+    if path.starts_with('/') || components.contains(&"..") {
         return Err(format!("path {path:?} is outside the data directory"));
     }
-    Ok(words.join("/"))
+    Ok(components.join("/"))
 }
 
-fn text(field: &[u8]) -> Result<String, String> {
+fn parse_text(field: &[u8]) -> Result<String, String> {
     let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
     std::str::from_utf8(&field[..end])
         .map(str::to_owned)
@@ -177,7 +177,7 @@ fn text(field: &[u8]) -> Result<String, String> {
 }
 
 /// Parses a numeric field: octal digits, or a binary number if the highest bit is set.
-fn number(field: &[u8]) -> Option<u64> {
+fn parse_number(field: &[u8]) -> Option<u64> {
     if field[0] & 0x80 != 0 {
         let (first, rest) = field.split_first()?;
         return rest.iter().try_fold(u64::from(first & 0x7f), |number, byte| {
@@ -198,15 +198,15 @@ pub(crate) mod tests {
 
     /// Encodes an entry as PostgreSQL does.
     pub(crate) fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
-        whole(path, kind, "", content)
+        encode_entry(path, kind, "", content)
     }
 
     pub(crate) fn link(path: &str, to: &str) -> Vec<u8> {
-        whole(path, b'2', to, b"")
+        encode_entry(path, b'2', to, b"")
     }
 
-    fn whole(path: &str, kind: u8, to: &str, content: &[u8]) -> Vec<u8> {
-        let mut header = vec![0; BLOCK];
+    fn encode_entry(path: &str, kind: u8, to: &str, content: &[u8]) -> Vec<u8> {
+        let mut header = vec![0; BLOCK_BYTES];
         header[157..157 + to.len()].copy_from_slice(to.as_bytes());
         header[..path.len()].copy_from_slice(path.as_bytes());
         header[100..108].copy_from_slice(b"0000600\0");
@@ -216,15 +216,15 @@ pub(crate) mod tests {
         header[148..156].fill(b' ');
         let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
         header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-        let mut whole = [&header, content].concat();
-        whole.resize(whole.len().next_multiple_of(BLOCK), 0);
-        whole
+        let mut encoded = [&header, content].concat();
+        encoded.resize(encoded.len().next_multiple_of(BLOCK_BYTES), 0);
+        encoded
     }
 
     #[derive(Default)]
-    struct Told(Vec<(String, Vec<u8>)>);
+    struct EntryRecorder(Vec<(String, Vec<u8>)>);
 
-    impl Visitor for Told {
+    impl Visitor for EntryRecorder {
         fn begin(&mut self, entry: &Entry) -> Result<(), String> {
             self.0.push((entry.path.clone(), Vec::new()));
             Ok(())
@@ -238,17 +238,17 @@ pub(crate) mod tests {
         }
     }
 
-    fn walk(archive: &[u8], step: usize) -> Result<Vec<(String, Vec<u8>)>, String> {
-        let (mut walker, mut told) = (Walker::default(), Told::default());
+    fn parse_in_chunks(archive: &[u8], step: usize) -> Result<Vec<(String, Vec<u8>)>, String> {
+        let (mut parser, mut recorder) = (TarParser::default(), EntryRecorder::default());
         for piece in archive.chunks(step) {
-            walker.feed(piece, &mut told)?;
+            parser.feed(piece, &mut recorder)?;
         }
-        walker.finish()?;
-        Ok(told.0)
+        parser.finish()?;
+        Ok(recorder.0)
     }
 
     #[test]
-    fn an_archive_comes_apart_however_it_is_cut() {
+    fn parses_archive_in_chunks_of_any_size() {
         let content = vec![7; 1000];
         let archive = [
             entry("./base/", b'5', b""),
@@ -259,7 +259,7 @@ pub(crate) mod tests {
         ]
         .concat();
         for step in [1, 7, 512, 513, archive.len()] {
-            let found = walk(&archive, step).expect("parses");
+            let found = parse_in_chunks(&archive, step).expect("parses");
             let names: Vec<&str> = found.iter().map(|(path, _)| path.as_str()).collect();
             assert_eq!(
                 names,
@@ -269,28 +269,28 @@ pub(crate) mod tests {
             assert_eq!(found[1].1, content);
             assert_eq!(found[3].1, content[..512]);
         }
-        assert!(walk(&archive[..archive.len() - 1024], 512).is_err(), "no end");
-        assert!(walk(&archive[..1500], 512).is_err(), "cut off in a file");
+        assert!(parse_in_chunks(&archive[..archive.len() - 1024], 512).is_err(), "no end");
+        assert!(parse_in_chunks(&archive[..1500], 512).is_err(), "cut off in a file");
         let mut bad = archive.clone();
         bad[520] ^= 1;
-        assert!(walk(&bad, 512).is_err(), "a bad byte in a header");
+        assert!(parse_in_chunks(&bad, 512).is_err(), "a bad byte in a header");
     }
 
     #[test]
     fn accepts_the_unpadded_manifest_of_postgresql_13_and_14() {
         for length in [1, 379, 511, 512, 513] {
             let mut archive = entry("backup_manifest", b'0', &vec![7; length]);
-            archive.truncate(BLOCK + length);
-            archive.extend([0; 2 * BLOCK]);
-            assert_eq!(walk(&archive, 100).expect("complete")[0].1.len(), length);
-            assert!(walk(&archive[..BLOCK + length + 511], 100).is_err(), "truncated");
+            archive.truncate(BLOCK_BYTES + length);
+            archive.extend([0; 2 * BLOCK_BYTES]);
+            assert_eq!(parse_in_chunks(&archive, 100).expect("complete")[0].1.len(), length);
+            assert!(parse_in_chunks(&archive[..BLOCK_BYTES + length + 511], 100).is_err(), "truncated");
             archive.push(1);
-            assert!(walk(&archive, 100).is_err(), "data after the trailer");
+            assert!(parse_in_chunks(&archive, 100).is_err(), "data after the trailer");
         }
     }
 
     #[test]
-    fn a_long_file_comes_in_pieces_that_are_not_too_long_to_write() {
+    fn splits_large_file_into_bounded_chunks() {
         struct Longest(usize);
         impl Visitor for Longest {
             fn begin(&mut self, _: &Entry) -> Result<(), String> {
@@ -306,15 +306,15 @@ pub(crate) mod tests {
         }
         let mut longest = Longest(0);
         let file = entry("base/1", b'0', &vec![7; WRITE_MAX * 2]);
-        Walker::default().feed(&file, &mut longest).expect("parses");
+        TarParser::default().feed(&file, &mut longest).expect("parses");
         assert_eq!(longest.0, WRITE_MAX);
     }
 
     #[test]
-    fn nothing_leads_out_of_the_data_directory() {
+    fn rejects_paths_outside_data_directory() {
         for path in ["../x", "/etc/passwd", "base/../../x"] {
             let archive = [entry(path, b'0', b"x"), vec![0; 1024]].concat();
-            assert!(walk(&archive, 512).is_err(), "{path}");
+            assert!(parse_in_chunks(&archive, 512).is_err(), "{path}");
         }
     }
 }

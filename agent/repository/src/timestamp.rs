@@ -9,12 +9,12 @@ use jiff::civil::Date;
 /// zone.
 #[must_use]
 pub fn parse(text: &str) -> Option<i64> {
-    Some(parse_exactly(text)?.div_euclid(1_000))
+    Some(parse_micros(text)?.div_euclid(1_000))
 }
 
 /// Like [`parse`], in microseconds, which is the precision of PostgreSQL's commit timestamps.
 #[must_use]
-pub fn parse_exactly(text: &str) -> Option<i64> {
+pub fn parse_micros(text: &str) -> Option<i64> {
     let text = text.trim();
     let (date, rest) = text.split_once([' ', 'T', 't'])?;
     let rest = rest.trim_start();
@@ -27,12 +27,12 @@ pub fn parse_exactly(text: &str) -> Option<i64> {
     let (second, fraction) = match clock.next() {
         None => (0, 0),
         Some(seconds) => {
-            let (whole, fraction) = seconds.split_once('.').unwrap_or((seconds, ""));
+            let (whole_seconds, fraction) = seconds.split_once('.').unwrap_or((seconds, ""));
             if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
                 return None;
             }
             let padded = format!("{fraction:0<6}");
-            (digits(whole, 60)?, padded.get(..6)?.parse().ok()?)
+            (digits(whole_seconds, 60)?, padded.get(..6)?.parse().ok()?)
         }
     };
     if clock.next().is_some() || year.len() != 4 {
@@ -43,39 +43,39 @@ pub fn parse_exactly(text: &str) -> Option<i64> {
         i8::try_from(digits(day, 31)?).ok()?,
     );
     let date = Date::new(year.parse().ok()?, month, day).ok()?;
-    let there = date.duration_since(UNIX_EPOCH.date()).as_secs() + hour * 3600 + minute * 60 + second;
+    let local_seconds = date.duration_since(UNIX_EPOCH.date()).as_secs() + hour * 3600 + minute * 60 + second;
     let zone = zone.trim();
-    let seconds = there - offset(zone).or_else(|| offset_by_name(zone, there))?;
+    let seconds = local_seconds - offset(zone).or_else(|| offset_by_name(zone, local_seconds))?;
     Some(seconds * 1_000_000 + fraction)
 }
 
 /// Formats Unix milliseconds like `2026-11-21 13:03:00.250+00`.
 #[must_use]
-pub fn show(ms: i64) -> String {
+pub fn format_millis(ms: i64) -> String {
     format!(
         "{}.{:03}+00",
-        show_seconds(ms.div_euclid(1_000)),
+        format_seconds(ms.div_euclid(1_000)),
         ms.rem_euclid(1_000)
     )
 }
 
 /// Formats Unix microseconds like `2026-11-21 13:03:00.250123+00`.
 #[must_use]
-pub fn show_exactly(us: i64) -> String {
+pub fn format_micros(us: i64) -> String {
     format!(
         "{}.{:06}+00",
-        show_seconds(us.div_euclid(1_000_000)),
+        format_seconds(us.div_euclid(1_000_000)),
         us.rem_euclid(1_000_000)
     )
 }
 
-/// Like [`show_exactly`], but in milliseconds if that loses nothing.
+/// Like [`format_micros`], but in milliseconds if that loses nothing.
 #[must_use]
 pub(crate) fn show_briefly(us: i64) -> String {
     if us % 1_000 == 0 {
-        show(us / 1_000)
+        format_millis(us / 1_000)
     } else {
-        show_exactly(us)
+        format_micros(us)
     }
 }
 
@@ -84,15 +84,15 @@ pub(crate) fn serialize_as_ms<S: serde::Serializer>(us: &i64, serializer: S) -> 
     serializer.serialize_i64(us.div_euclid(1_000))
 }
 
-fn show_seconds(seconds: i64) -> String {
+fn format_seconds(seconds: i64) -> String {
     utc(seconds).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-/// Returns the UTC offset in seconds of a named zone at the local time `there`, given in seconds since 1970. As in
+/// Returns the UTC offset in seconds of a named zone at the local time `local_seconds`, given in seconds since 1970. As in
 /// PostgreSQL, an ambiguous time gets the offset after the transition, and a skipped time the offset before it.
-fn offset_by_name(zone: &str, there: i64) -> Option<i64> {
+fn offset_by_name(zone: &str, local_seconds: i64) -> Option<i64> {
     let zone = jiff::tz::TimeZone::get(zone).ok()?;
-    let offset = match zone.to_ambiguous_timestamp(utc(there)).offset() {
+    let offset = match zone.to_ambiguous_timestamp(utc(local_seconds)).offset() {
         jiff::tz::AmbiguousOffset::Unambiguous { offset } => offset,
         jiff::tz::AmbiguousOffset::Gap { before, .. } => before,
         jiff::tz::AmbiguousOffset::Fold { after, .. } => after,
@@ -100,12 +100,12 @@ fn offset_by_name(zone: &str, there: i64) -> Option<i64> {
     Some(offset.seconds().into())
 }
 
-fn digits(text: &str, most: i64) -> Option<i64> {
-    let plain = (1..=2).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
-    plain
+fn digits(text: &str, max: i64) -> Option<i64> {
+    let is_valid = (1..=2).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
+    is_valid
         .then(|| text.parse().ok())
         .flatten()
-        .filter(|number| *number <= most)
+        .filter(|number| *number <= max)
 }
 
 /// Parses a numeric zone or `UTC` into seconds east of UTC.
@@ -145,20 +145,20 @@ mod tests {
             ("1969-12-31 23:59:59.5Z", -500),
         ] {
             assert_eq!(parse(text), Some(ms), "{text}");
-            assert_eq!(parse(&show(ms)), Some(ms), "{}", show(ms));
+            assert_eq!(parse(&format_millis(ms)), Some(ms), "{}", format_millis(ms));
         }
     }
 
     #[test]
     fn microseconds_are_kept() {
         let text = "2026-11-21 07:23:19.123456+00";
-        let us = parse_exactly(text).expect("a time");
+        let us = parse_micros(text).expect("a time");
         assert_eq!(us, 1_795_245_799_123_456);
-        assert_eq!(show_exactly(us), text);
+        assert_eq!(format_micros(us), text);
     }
 
     #[test]
-    fn zones_have_names_where_the_machine_knows_them() {
+    fn parses_named_zones() {
         if !std::path::Path::new("/usr/share/zoneinfo/Europe/Paris").exists() {
             return;
         }
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_mean_two_things_is_refused() {
+    fn rejects_ambiguous_or_invalid_timestamps() {
         for text in [
             "",
             "2026-11-21",

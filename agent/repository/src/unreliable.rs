@@ -2,7 +2,7 @@
 //!
 //! Such a backup can lack changed blocks. Every stored page is valid, so no verification detects that.
 
-use crate::catalogue::{Catalogue, chain};
+use crate::backup_metadata::{BackupMetadata, chain};
 use std::fmt;
 use std::ops::Range;
 
@@ -37,9 +37,9 @@ impl fmt::Display for Unreliable {
 
 /// Checks the chain of backup `id`. A broken chain cannot be restored at all, and gives `None`.
 #[must_use]
-pub fn unreliable(backups: &[Catalogue], id: &str) -> Option<Unreliable> {
+pub fn unreliable(backups: &[BackupMetadata], id: &str) -> Option<Unreliable> {
     let chain = chain(backups, id)?;
-    let is_defective = |parent: &Catalogue, child: &Catalogue| {
+    let is_defective = |parent: &BackupMetadata, child: &BackupMetadata| {
         // The summaries cover the time since the parent, so the version at that time counts too.
         let versions = [parent.server_version, child.server_version];
         !child.is_packed() && !versions.iter().all(|version| CORRECT_SUMMARIES.contains(version))
@@ -56,16 +56,16 @@ pub fn unreliable(backups: &[Catalogue], id: &str) -> Option<Unreliable> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::Blocks;
-    use crate::catalogue::tests::entry;
+    use crate::backup_metadata::BlockIndexInfo;
+    use crate::backup_metadata::tests::entry;
 
     /// A chain with the IDs "0", "1" and so on. Each link has its server version and whether it is packed, or `None`
     /// for a backup without block indexes.
-    fn chain_of(links: &[(u32, Option<bool>)]) -> Vec<Catalogue> {
-        let link = |(number, &(server_version, packed)): (usize, &(u32, Option<bool>))| Catalogue {
+    fn chain_of(links: &[(u32, Option<bool>)]) -> Vec<BackupMetadata> {
+        let link = |(number, &(server_version, packed)): (usize, &(u32, Option<bool>))| BackupMetadata {
             server_version,
             parent: number.checked_sub(1).map(|parent| parent.to_string()),
-            blocks: packed.map(|packed| Blocks {
+            blocks: packed.map(|packed| BlockIndexInfo {
                 files_hash: String::new(),
                 packed,
                 source_bytes: 0,

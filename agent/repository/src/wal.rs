@@ -4,12 +4,12 @@
 
 use crate::envelope::{Header, Kind, hash};
 use crate::error::Error;
-use crate::layout::Line;
-use crate::mending::Mending;
+use crate::layout::IncarnationKey;
+use crate::wal_repair::RepairOutcome;
 use crate::page_header::check_segment;
 use crate::repository::Repository;
-use crate::store::{Created, WRITE_MAX};
-use crate::wal_check::{Damage, check_records};
+use crate::store::{CreateOutcome, WRITE_MAX};
+use crate::wal_check::{WalDamage, check_records};
 use crate::wal_name::WalName;
 use agent_core::pg::{SystemId, TimelineHistory};
 use std::collections::BTreeMap;
@@ -30,8 +30,8 @@ pub struct WalFileContent {
 
 /// The node that archives a file, and the incarnation that it archives into.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Source {
-    pub line: Line,
+pub struct WalSource {
+    pub incarnation: IncarnationKey,
     /// The node's name.
     pub node: String,
     /// The newest epoch known to the node.
@@ -42,7 +42,7 @@ pub struct Source {
     pub diverged: bool,
 }
 
-impl Source {
+impl WalSource {
     fn about(&self) -> BTreeMap<String, String> {
         BTreeMap::from([
             ("node".to_owned(), self.node.clone()),
@@ -54,25 +54,25 @@ impl Source {
 
 /// The outcome of archiving a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stored {
+pub enum PutOutcome {
     /// The file was written, with this stored size.
     Written(u64),
     /// The same content was already archived.
-    Already,
+    AlreadyStored,
     /// The file replaced a damaged object, with this stored size.
-    Mended(u64),
+    Repaired(u64),
     /// This copy is damaged, and another node has archived an intact one.
-    Superseded(Damage),
+    Superseded(WalDamage),
 }
 
 /// A verified file from the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fetched {
+pub struct FetchedWal {
     pub header: Header,
     pub content: Vec<u8>,
 }
 
-impl Fetched {
+impl FetchedWal {
     /// Writes the content to a file.
     ///
     /// # Errors
@@ -120,7 +120,7 @@ impl WalFileContent {
 
     /// Returns the first invalid record of a segment. Records that cross its boundaries are not checked.
     #[must_use]
-    pub fn damage(&self) -> Option<Damage> {
+    pub fn damage(&self) -> Option<WalDamage> {
         let WalName::Segment(segment) = self.name else {
             return None;
         };
@@ -133,7 +133,7 @@ impl WalFileContent {
 
     /// Returns the content's buffer for reuse, or `None` if a clone still uses it.
     #[must_use]
-    pub fn into_memory(self) -> Option<Vec<u8>> {
+    pub fn into_buffer(self) -> Option<Vec<u8>> {
         Arc::into_inner(self.content)
     }
 
@@ -162,14 +162,14 @@ impl WalFileContent {
         }
     }
 
-    fn key(&self, source: &Source) -> String {
-        let (line, name) = (&source.line, self.name.to_string());
+    fn key(&self, source: &WalSource) -> String {
+        let (incarnation, name) = (&source.incarnation, self.name.to_string());
         match self.name {
-            _ if source.diverged => line.diverged(&name, &source.node, &self.hash),
-            WalName::Segment(segment) => line.segment(segment),
-            WalName::Partial(_) => line.partial(&name, &source.node, &self.hash),
-            WalName::History(timeline) => line.history(timeline),
-            WalName::Label(..) => line.label(&name),
+            _ if source.diverged => incarnation.diverged(&name, &source.node, &self.hash),
+            WalName::Segment(segment) => incarnation.segment(segment),
+            WalName::Partial(_) => incarnation.partial(&name, &source.node, &self.hash),
+            WalName::History(timeline) => incarnation.history(timeline),
+            WalName::Label(..) => incarnation.label(&name),
         }
     }
 }
@@ -177,40 +177,40 @@ impl WalFileContent {
 impl Repository {
     /// Returns a handle that encrypts with a new data key for WAL, if the repository is encrypted. An archiver calls
     /// this once.
-    pub async fn for_wal(&self, line: &Line) -> Result<Repository, Error> {
-        self.encrypting(line, "wal").await
+    pub async fn with_wal_data_key(&self, incarnation: &IncarnationKey) -> Result<Repository, Error> {
+        self.with_new_data_key(incarnation, "wal").await
     }
 
     /// Archives a file, and returns once it is durable. Idempotent: an existing object with the same content counts as
     /// success, and a damaged one is repaired.
     ///
     /// # Errors
-    /// Returns [`Error::Different`] if other content exists. Nothing is overwritten then, and the file is saved in
+    /// Returns [`Error::Conflict`] if other content exists. Nothing is overwritten then, and the file is saved in
     /// quarantine. After any other error the file may or may not be stored, so retry.
-    pub async fn put_wal(&self, file: &WalFileContent, source: &Source) -> Result<Stored, Error> {
+    pub async fn put_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<PutOutcome, Error> {
         let key = file.key(source);
         // Check first. On all nodes but the fastest the object already exists, and a check is cheaper than compressing.
-        match self.same_content(&key, file).await {
-            Ok(same) => return self.settled(same, &key, file, source).await,
+        match self.conflicting_hash(&key, file).await {
+            Ok(conflict) => return self.handle_existing(conflict, &key, file, source).await,
             Err(error) if error.is_missing() => {}
             Err(error @ Error::Damaged { .. }) => {
-                return match self.put_right(&key, file, source).await? {
-                    Mending::Done(stored) => Ok(stored),
-                    Mending::Other(theirs) => self.settled(Some(theirs), &key, file, source).await,
-                    Mending::LetBe => Err(error),
+                return match self.repair_wal(&key, file, source).await? {
+                    RepairOutcome::Done(stored) => Ok(stored),
+                    RepairOutcome::OtherContent(archived_hash) => self.handle_existing(Some(archived_hash), &key, file, source).await,
+                    RepairOutcome::NotNeeded => Err(error),
                 };
             }
             Err(error) => return Err(error),
         }
-        let (created, bytes) = self.write(key.clone(), file, source).await?;
+        let (created, bytes) = self.create_wal_object(key.clone(), file, source).await?;
         // Confirm the result, whatever the store replied, because the server recycles the file afterward.
-        let same = match self.same_content(&key, file).await {
-            Err(error) if error.is_missing() => return Err(self.forgetful(&key)),
-            same => same?,
+        let conflict = match self.conflicting_hash(&key, file).await {
+            Err(error) if error.is_missing() => return Err(self.lost_write_error(&key)),
+            conflict => conflict?,
         };
-        match (created, &same) {
-            (Created::Made, None) => Ok(Stored::Written(bytes)),
-            _ => self.settled(same, &key, file, source).await,
+        match (created, &conflict) {
+            (CreateOutcome::New, None) => Ok(PutOutcome::Written(bytes)),
+            _ => self.handle_existing(conflict, &key, file, source).await,
         }
     }
 
@@ -222,7 +222,7 @@ impl Repository {
         &self,
         name: WalName,
         content: Vec<u8>,
-        source: &Source,
+        source: &WalSource,
     ) -> Result<String, Error> {
         let file = WalFileContent {
             name,
@@ -231,10 +231,10 @@ impl Repository {
             segment_bytes: 0,
         };
         let key = source
-            .line
+            .incarnation
             .quarantine(&name.to_string(), &source.node, &file.hash);
-        self.write(key.clone(), &file, source).await?;
-        match self.same_content(&key, &file).await? {
+        self.create_wal_object(key.clone(), &file, source).await?;
+        match self.conflicting_hash(&key, &file).await? {
             None => Ok(key),
             Some(_) => Err(self.damaged(&key, "content does not match the hash in its name")),
         }
@@ -244,8 +244,8 @@ impl Repository {
     ///
     /// # Errors
     /// Fails if the store is unavailable or the object is damaged.
-    pub async fn has_wal(&self, file: &WalFileContent, source: &Source) -> Result<bool, Error> {
-        match self.same_content(&file.key(source), file).await {
+    pub async fn has_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<bool, Error> {
+        match self.conflicting_hash(&file.key(source), file).await {
             Ok(found) => Ok(found.is_none()),
             Err(error) if error.is_missing() => Ok(false),
             Err(error) => Err(error),
@@ -253,59 +253,59 @@ impl Repository {
     }
 
     /// Returns the stored object's hash if its content differs from the file's.
-    async fn same_content(&self, key: &str, file: &WalFileContent) -> Result<Option<String>, Error> {
+    async fn conflicting_hash(&self, key: &str, file: &WalFileContent) -> Result<Option<String>, Error> {
         let header = self.header(key).await?;
         let same = header.hash == *file.hash && header.bytes == file.content.len() as u64;
         Ok((!same).then_some(header.hash))
     }
 
-    async fn settled(
+    async fn handle_existing(
         &self,
-        theirs: Option<String>,
+        archived_hash: Option<String>,
         key: &str,
         file: &WalFileContent,
-        source: &Source,
-    ) -> Result<Stored, Error> {
-        let Some(theirs) = theirs else {
-            return Ok(Stored::Already);
+        source: &WalSource,
+    ) -> Result<PutOutcome, Error> {
+        let Some(archived_hash) = archived_hash else {
+            return Ok(PutOutcome::AlreadyStored);
         };
         if let Some(resolved) = self.resolve_conflict(key, file, source).await? {
             return Ok(resolved);
         }
         let quarantine = source
-            .line
+            .incarnation
             .quarantine(&file.name.to_string(), &source.node, &file.hash);
         // The key includes the hash, so retries do not create more copies.
-        self.write(quarantine.clone(), file, source).await?;
-        Err(Error::Different {
+        self.create_wal_object(quarantine.clone(), file, source).await?;
+        Err(Error::Conflict {
             repository: self.name().to_owned(),
             key: key.to_owned(),
-            hashes: format!("archived hash {theirs}, local hash {}", file.hash),
+            hashes: format!("archived hash {archived_hash}, local hash {}", file.hash),
             quarantine,
         })
     }
 
-    async fn write(
+    async fn create_wal_object(
         &self,
         key: String,
         file: &WalFileContent,
-        source: &Source,
-    ) -> Result<(Created, u64), Error> {
-        let content = Shared(Arc::clone(&file.content));
-        let (name, known) = (file.name.to_string(), Some(file.hash.to_string()));
-        self.create_hashed(key, file.kind(), &name, source.about(), content, known)
+        source: &WalSource,
+    ) -> Result<(CreateOutcome, u64), Error> {
+        let content = SharedContent(Arc::clone(&file.content));
+        let (name, known_hash) = (file.name.to_string(), Some(file.hash.to_string()));
+        self.create_hashed(key, file.kind(), &name, source.about(), content, known_hash)
             .await
     }
 
     /// Replaces a damaged object with the file.
-    pub(crate) async fn replace_by(
+    pub(crate) async fn replace_wal_object(
         &self,
         key: &str,
         file: &WalFileContent,
-        source: &Source,
+        source: &WalSource,
     ) -> Result<u64, Error> {
-        let content = Shared(Arc::clone(&file.content));
-        self.put_in_place(key, file.kind(), &file.name.to_string(), source.about(), content)
+        let content = SharedContent(Arc::clone(&file.content));
+        self.replace_object(key, file.kind(), &file.name.to_string(), source.about(), content)
             .await
     }
 
@@ -313,11 +313,11 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Missing`] only if the store was reachable, holds this repository, and has no such object.
-    pub async fn get_wal(&self, line: &Line, name: WalName) -> Result<Fetched, Error> {
+    pub async fn get_wal(&self, incarnation: &IncarnationKey, name: WalName) -> Result<FetchedWal, Error> {
         let key = match name {
-            WalName::Segment(segment) => line.segment(segment),
-            WalName::History(timeline) => line.history(timeline),
-            WalName::Label(..) => line.label(&name.to_string()),
+            WalName::Segment(segment) => incarnation.segment(segment),
+            WalName::History(timeline) => incarnation.history(timeline),
+            WalName::Label(..) => incarnation.label(&name.to_string()),
             WalName::Partial(_) => {
                 return Err(Error::Refused {
                     name: name.to_string(),
@@ -329,13 +329,13 @@ impl Repository {
         if header.name != name.to_string() {
             return Err(self.damaged(&key, format!("object contains \"{}\" instead", header.name)));
         }
-        Ok(Fetched { header, content })
+        Ok(FetchedWal { header, content })
     }
 }
 
-struct Shared(Arc<Vec<u8>>);
+struct SharedContent(Arc<Vec<u8>>);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for SharedContent {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }

@@ -1,30 +1,30 @@
 //! Verifies the page headers and record checksums of a WAL segment. PostgreSQL takes the first invalid record for the end of
 //! the WAL, so recovery would stop there without an error. The layout is that of `xlog_internal.h` and `xlogrecord.h`.
 
-use crate::wal_records::{ALIGNMENT, CONTINUES, FIRST_HEADER, HEADER, kind};
+use crate::wal_records::{ALIGNMENT, FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, record_type};
 use agent_core::pg::Lsn;
 use serde::{Deserialize, Serialize};
 
 /// `XLP_FIRST_IS_OVERWRITE_CONTRECORD`: the server crashed within a record, and has abandoned it.
-const OVERWRITES: u16 = 8;
+const OVERWRITE_CONTRECORD: u16 = 8;
 /// `XLP_ALL_FLAGS`
 const ALL_FLAGS: u16 = 15;
 const RECORD_HEADER: usize = 24;
-const CHECKSUM_AT: usize = 20;
+const CHECKSUM_OFFSET: usize = 20;
 /// `XLOG_SWITCH` of `RM_XLOG_ID`. The rest of its segment is never read.
 const SWITCH: (u8, u8) = (0, 0x40);
 
 /// The first position at which recovery would stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("WAL is damaged at {at}: {fault}")]
-pub struct Damage {
+pub struct WalDamage {
     pub at: Lsn,
-    pub fault: Fault,
+    pub fault: WalFault,
 }
 
 /// The kind of damage. An incomplete segment also ends with an invalid length or page header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum WalFault {
     #[error("incorrect record checksum")]
     Checksum,
     #[error("invalid record length")]
@@ -35,7 +35,7 @@ pub enum Fault {
 
 /// The checksum state of a record that is being read. `left` is its number of unread bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct RecordState {
     /// `None` if the record began in a segment that was not checked.
     start: Option<Lsn>,
     header: Vec<u8>,
@@ -44,9 +44,9 @@ struct Record {
     left: usize,
 }
 
-impl Record {
-    fn new(start: Option<Lsn>, left: usize) -> Record {
-        Record {
+impl RecordState {
+    fn new(start: Option<Lsn>, left: usize) -> RecordState {
+        RecordState {
             start,
             header: Vec::with_capacity(RECORD_HEADER),
             checksum: 0,
@@ -62,7 +62,7 @@ impl Record {
     }
 
     fn is_intact(&self) -> bool {
-        let parts = self.header.split_at_checked(CHECKSUM_AT);
+        let parts = self.header.split_at_checked(CHECKSUM_OFFSET);
         parts.is_some_and(|(covered, stored)| {
             crc32c::crc32c_append(self.checksum, covered).to_le_bytes() == stored
         })
@@ -73,10 +73,10 @@ impl Record {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenRecord {
     next_segment: Lsn,
-    record: Record,
+    record: RecordState,
 }
 
-fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> u64 {
+fn read_le<const BYTES: usize>(bytes: &[u8], at: usize) -> u64 {
     let field = bytes.get(at..).and_then(<[u8]>::first_chunk::<BYTES>);
     field.map_or(0, |field| {
         field
@@ -95,51 +95,51 @@ pub fn check_records(
     start: Lsn,
     content: &[u8],
     before: Option<OpenRecord>,
-) -> Result<Option<OpenRecord>, Damage> {
+) -> Result<Option<OpenRecord>, WalDamage> {
     let mut open = before.filter(|it| it.next_segment == start).map(|it| it.record);
     let lsn = |offset: usize| Lsn(start.0 + offset as u64);
-    let page_bytes = number::<4>(content, 36) as usize;
+    let page_bytes = read_le::<4>(content, 36) as usize;
     if !page_bytes.is_power_of_two() || !(1 << 10..=1 << 16).contains(&page_bytes) {
-        let fault = Fault::PageHeader;
-        return Err(Damage { at: start, fault });
+        let fault = WalFault::PageHeader;
+        return Err(WalDamage { at: start, fault });
     }
     let mut timeline = 0;
     for (index, page) in content.chunks(page_bytes).enumerate() {
         let offset = index * page_bytes;
-        let (flags, left) = (number::<2>(page, 2) as u16, number::<4>(page, 16) as usize);
-        let continues = flags & CONTINUES != 0;
-        let is_valid = number::<2>(page, 0) == number::<2>(content, 0)
+        let (flags, left) = (read_le::<2>(page, 2) as u16, read_le::<4>(page, 16) as usize);
+        let continues = flags & FIRST_IS_CONTRECORD != 0;
+        let is_valid = read_le::<2>(page, 0) == read_le::<2>(content, 0)
             && flags & !ALL_FLAGS == 0
-            && std::mem::replace(&mut timeline, number::<4>(page, 4)) <= timeline
-            && number::<8>(page, 8) == lsn(offset).0
+            && std::mem::replace(&mut timeline, read_le::<4>(page, 4)) <= timeline
+            && read_le::<8>(page, 8) == lsn(offset).0
             && match &open {
                 Some(record) if continues => record.left == left,
-                Some(_) => flags & OVERWRITES != 0,
+                Some(_) => flags & OVERWRITE_CONTRECORD != 0,
                 None => !continues || index == 0,
             };
         if !is_valid {
             let at = open.and_then(|record| record.start).unwrap_or(lsn(offset));
-            let fault = Fault::PageHeader;
-            return Err(Damage { at, fault });
+            let fault = WalFault::PageHeader;
+            return Err(WalDamage { at, fault });
         }
-        open = continues.then(|| open.unwrap_or_else(|| Record::new(None, left)));
-        let mut at = if index == 0 { FIRST_HEADER } else { HEADER };
+        open = continues.then(|| open.unwrap_or_else(|| RecordState::new(None, left)));
+        let mut at = if index == 0 { LONG_HEADER_BYTES } else { SHORT_HEADER_BYTES };
         while at < page.len() {
-            let mut record = match (open.take(), number::<4>(page, at) as usize) {
+            let mut record = match (open.take(), read_le::<4>(page, at) as usize) {
                 (Some(record), _) => record,
-                (None, length) if length >= RECORD_HEADER => Record::new(Some(lsn(offset + at)), length),
+                (None, length) if length >= RECORD_HEADER => RecordState::new(Some(lsn(offset + at)), length),
                 // The skipped remainder was short enough to belong to a switch record.
                 (None, 0)
                     if index == 0
                         && continues
                         && left < RECORD_HEADER
-                        && at <= FIRST_HEADER + RECORD_HEADER =>
+                        && at <= LONG_HEADER_BYTES + RECORD_HEADER =>
                 {
                     return Ok(None);
                 }
                 (None, _) => {
-                    let (at, fault) = (lsn(offset + at), Fault::Length);
-                    return Err(Damage { at, fault });
+                    let (at, fault) = (lsn(offset + at), WalFault::Length);
+                    return Err(WalDamage { at, fault });
                 }
             };
             let end = page.len().min(at.saturating_add(record.left));
@@ -148,10 +148,10 @@ pub fn check_records(
             match record.start {
                 _ if record.left > 0 => open = Some(record),
                 Some(at) if !record.is_intact() => {
-                    let fault = Fault::Checksum;
-                    return Err(Damage { at, fault });
+                    let fault = WalFault::Checksum;
+                    return Err(WalDamage { at, fault });
                 }
-                Some(_) if kind(&record.header) == Some(SWITCH) => return Ok(None),
+                Some(_) if record_type(&record.header) == Some(SWITCH) => return Ok(None),
                 _ => {}
             }
         }
@@ -160,21 +160,21 @@ pub fn check_records(
     Ok(open.map(|record| OpenRecord { next_segment, record }))
 }
 
-/// Returns the same result as [`check_records`], given `alone`, its result without `before`. Usually reads only the
+/// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. Usually reads only the
 /// first pages.
 pub(crate) fn check_continuation(
     start: Lsn,
     content: &[u8],
     before: Option<OpenRecord>,
-    alone: Result<Option<OpenRecord>, Damage>,
-) -> Result<Option<OpenRecord>, Damage> {
-    let Some(open) = &before else { return alone };
+    standalone_result: Result<Option<OpenRecord>, WalDamage>,
+) -> Result<Option<OpenRecord>, WalDamage> {
+    let Some(open) = &before else { return standalone_result };
     // Whole pages of any size, enough for the rest of the record and the page headers within it.
     let head = (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1);
-    if alone.is_err() || head >= content.len() {
+    if standalone_result.is_err() || head >= content.len() {
         return check_records(start, content, before);
     }
-    check_records(start, &content[..head], before).and(alone)
+    check_records(start, &content[..head], before).and(standalone_result)
 }
 
 #[cfg(test)]
@@ -210,8 +210,8 @@ pub(crate) mod tests {
             let mut record = vec![7; *length];
             record[..4].copy_from_slice(&(*length as u32).to_le_bytes());
             let checksum =
-                crc32c::crc32c_append(crc32c::crc32c(&record[RECORD_HEADER..]), &record[..CHECKSUM_AT]);
-            record[CHECKSUM_AT..RECORD_HEADER].copy_from_slice(&checksum.to_le_bytes());
+                crc32c::crc32c_append(crc32c::crc32c(&record[RECORD_HEADER..]), &record[..CHECKSUM_OFFSET]);
+            record[CHECKSUM_OFFSET..RECORD_HEADER].copy_from_slice(&checksum.to_le_bytes());
             begin_page(&mut bytes, 0);
             positions.push(bytes.len());
             for (done, byte) in record.iter().enumerate() {
@@ -224,13 +224,13 @@ pub(crate) mod tests {
         (bytes, positions)
     }
 
-    fn check(bytes: &[u8]) -> Result<(), Damage> {
+    fn check(bytes: &[u8]) -> Result<(), WalDamage> {
         let open = check_records(Lsn(0), &bytes[..SEGMENT], None)?;
         check_records(Lsn(SEGMENT as u64), &bytes[SEGMENT..], open).map(drop)
     }
 
     #[test]
-    fn damage_is_found_at_the_record_that_contains_it_even_across_segments() {
+    fn locates_damaged_record_even_across_segments() {
         let (intact, positions) = wal(0, 1, &[24, 20_000, 104, 8_120]);
         assert_eq!(check(&intact), Ok(()));
         assert!(check_records(Lsn(SEGMENT as u64), &intact[SEGMENT..], None).is_ok());
@@ -248,7 +248,7 @@ pub(crate) mod tests {
         }
         let mut zeroed = intact;
         zeroed[positions[9]..SEGMENT].fill(0);
-        assert_eq!(check(&zeroed).map_err(|it| it.fault), Err(Fault::Length));
+        assert_eq!(check(&zeroed).map_err(|it| it.fault), Err(WalFault::Length));
     }
 
     #[test]
@@ -268,9 +268,9 @@ pub(crate) mod tests {
                 let mut second = intact[SEGMENT..].to_vec();
                 at.into_iter().for_each(|at| second[at] ^= 1);
                 let start = Lsn(SEGMENT as u64);
-                let alone = check_records(start, &second, None);
+                let standalone_result = check_records(start, &second, None);
                 assert_eq!(
-                    check_continuation(start, &second, before.clone(), alone),
+                    check_continuation(start, &second, before.clone(), standalone_result),
                     check_records(start, &second, before.clone()),
                     "{lengths:?} {at:?}"
                 );
@@ -285,7 +285,7 @@ pub(crate) mod tests {
         assert_eq!(check_records(Lsn(0), &switched[..SEGMENT], None), Ok(None));
 
         let (mut crashed, _) = wal(0, 1, &[20_000]);
-        crashed[SEGMENT + 2] = 2 | OVERWRITES as u8;
+        crashed[SEGMENT + 2] = 2 | OVERWRITE_CONTRECORD as u8;
         test_support::end_wal_segment(&mut crashed[SEGMENT..]);
         assert_eq!(check(&crashed), Ok(()));
         crashed[SEGMENT + 2] = 2;

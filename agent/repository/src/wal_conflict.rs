@@ -2,18 +2,18 @@
 //! the intact copy wins.
 
 use crate::error::Error;
-use crate::mending::Mending;
+use crate::wal_repair::RepairOutcome;
 use crate::repository::Repository;
-use crate::wal::{Source, Stored, WalFileContent};
-use crate::wal_check::{Damage, OpenRecord, check_records};
+use crate::wal::{WalSource, PutOutcome, WalFileContent};
+use crate::wal_check::{WalDamage, OpenRecord, check_records};
 use crate::wal_name::{Segment, WalName};
-use crate::wal_records::FIRST_HEADER;
+use crate::wal_records::LONG_HEADER_BYTES;
 use agent_core::pg::Lsn;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Intact {
-    Ours(Damage),
-    Archived(Damage),
+enum IntactCopy {
+    Ours(WalDamage),
+    Archived(WalDamage),
     /// The copies differ only after a switch record, where nothing is read.
     Both,
 }
@@ -26,7 +26,7 @@ struct Neighbors {
 }
 
 impl Neighbors {
-    fn check(&self, start: Lsn, content: &[u8]) -> Result<Option<OpenRecord>, Damage> {
+    fn check(&self, start: Lsn, content: &[u8]) -> Result<Option<OpenRecord>, WalDamage> {
         let open = check_records(start, content, self.before.clone())?;
         let end = Lsn(start.0 + content.len() as u64);
         let next = self
@@ -42,27 +42,27 @@ impl Neighbors {
 
 /// Determines which copy is the intact version of the other. Returns `None` if both or neither are valid, or if they
 /// differ before the damage: two servers may then have written under one name.
-fn intact(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighbors) -> Option<Intact> {
+fn find_intact_copy(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighbors) -> Option<IntactCopy> {
     let differs = |(one, other): (&u8, &u8)| one != other;
     let first = ours.iter().zip(archived).position(differs)?;
     let last = ours.iter().zip(archived).rposition(differs)?;
-    let explains = |damage: Damage| {
+    let explains = |damage: WalDamage| {
         let is_explained = match damage.at.0.checked_sub(start.0) {
             Some(valid) => valid <= first as u64,
             // A record that began in the previous segment also fails if another server wrote that segment. The records
             // after it would then differ too.
-            None => last < FIRST_HEADER + continued_bytes(ours).min(continued_bytes(archived)),
+            None => last < LONG_HEADER_BYTES + continued_bytes(ours).min(continued_bytes(archived)),
         };
         is_explained.then_some(damage)
     };
     match (neighbors.check(start, ours), neighbors.check(start, archived)) {
-        (Ok(_), Err(damage)) => explains(damage).map(Intact::Ours),
-        (Err(damage), Ok(_)) => explains(damage).map(Intact::Archived),
+        (Ok(_), Err(damage)) => explains(damage).map(IntactCopy::Ours),
+        (Err(damage), Ok(_)) => explains(damage).map(IntactCopy::Archived),
         (Ok(None), Ok(None)) => {
             let mut common = ours.to_vec();
             // No page header or record is valid with these bytes.
             common[first..].fill(0xAA);
-            (neighbors.check(start, &common) == Ok(None)).then_some(Intact::Both)
+            (neighbors.check(start, &common) == Ok(None)).then_some(IntactCopy::Both)
         }
         _ => None,
     }
@@ -80,8 +80,8 @@ impl Repository {
         &self,
         key: &str,
         file: &WalFileContent,
-        source: &Source,
-    ) -> Result<Option<Stored>, Error> {
+        source: &WalSource,
+    ) -> Result<Option<PutOutcome>, Error> {
         let WalName::Segment(segment) = file.name else {
             return Ok(None);
         };
@@ -95,26 +95,26 @@ impl Repository {
         };
         // Another node has repaired the object meanwhile.
         if archived == file.content() {
-            return Ok(Some(Stored::Already));
+            return Ok(Some(PutOutcome::AlreadyStored));
         }
         let neighbors = self.neighbors(segment, file.segment_bytes, source).await;
         let start = segment.start(file.segment_bytes);
-        match intact(start, file.content(), &archived, &neighbors) {
-            Some(Intact::Both) => Ok(Some(Stored::Already)),
+        match find_intact_copy(start, file.content(), &archived, &neighbors) {
+            Some(IntactCopy::Both) => Ok(Some(PutOutcome::AlreadyStored)),
             None => Ok(None),
-            Some(Intact::Archived(damage)) => Ok(Some(Stored::Superseded(damage))),
-            Some(Intact::Ours(_)) => Ok(match self.replace_damaged(key, object, file, source).await? {
-                Mending::Done(stored) => Some(stored),
-                Mending::LetBe | Mending::Other(_) => None,
+            Some(IntactCopy::Archived(damage)) => Ok(Some(PutOutcome::Superseded(damage))),
+            Some(IntactCopy::Ours(_)) => Ok(match self.replace_damaged(key, object, file, source).await? {
+                RepairOutcome::Done(stored) => Some(stored),
+                RepairOutcome::NotNeeded | RepairOutcome::OtherContent(_) => None,
             }),
         }
     }
 
     /// Fetches the adjacent segments. One that cannot be read is omitted; the archiver's next attempt may find it.
-    async fn neighbors(&self, segment: Segment, bytes: u64, source: &Source) -> Neighbors {
+    async fn neighbors(&self, segment: Segment, bytes: u64, source: &WalSource) -> Neighbors {
         let read = |number: Option<u64>| async move {
             let name = WalName::Segment(Segment::numbered(segment.timeline, number?, bytes));
-            Some(self.get_wal(&source.line, name).await.ok()?.content)
+            Some(self.get_wal(&source.incarnation, name).await.ok()?.content)
         };
         let number = segment.number(bytes);
         let previous = read(number.checked_sub(1)).await;
@@ -139,13 +139,13 @@ mod tests {
             damaged.into_iter().for_each(|at| bytes[at] ^= 1);
             bytes
         };
-        let judge = |ours: &[u8], archived: &[u8]| intact(Lsn(0), ours, archived, &Neighbors::default());
+        let resolve = |ours: &[u8], archived: &[u8]| find_intact_copy(Lsn(0), ours, archived, &Neighbors::default());
         let (good, bad) = (segment(&[104], None), segment(&[104], Some(5_000)));
-        assert!(matches!(judge(&good, &bad), Some(Intact::Ours(_))));
-        assert!(matches!(judge(&bad, &good), Some(Intact::Archived(_))));
-        assert_eq!(judge(&bad, &segment(&[104], Some(9_000))), None);
-        assert_eq!(judge(&good, &segment(&[200], None)), None);
-        assert_eq!(judge(&good, &segment(&[200], Some(5_000))), None);
+        assert!(matches!(resolve(&good, &bad), Some(IntactCopy::Ours(_))));
+        assert!(matches!(resolve(&bad, &good), Some(IntactCopy::Archived(_))));
+        assert_eq!(resolve(&bad, &segment(&[104], Some(9_000))), None);
+        assert_eq!(resolve(&good, &segment(&[200], None)), None);
+        assert_eq!(resolve(&good, &segment(&[200], Some(5_000))), None);
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
         let before = check_records(Lsn(0), &ours[..SEGMENT], None).expect("valid");
         assert!(before.is_some());
         assert_eq!(
-            intact(
+            find_intact_copy(
                 Lsn(SEGMENT as u64),
                 &ours[SEGMENT..],
                 &theirs[SEGMENT..],
@@ -177,14 +177,14 @@ mod tests {
             let mut bad = good.to_vec();
             bad[at] ^= 1;
             assert!(
-                matches!(intact(start, good, &bad, &neighbors), Some(Intact::Ours(_))),
+                matches!(find_intact_copy(start, good, &bad, &neighbors), Some(IntactCopy::Ours(_))),
                 "{at}"
             );
             assert!(
-                matches!(intact(start, &bad, good, &neighbors), Some(Intact::Archived(_))),
+                matches!(find_intact_copy(start, &bad, good, &neighbors), Some(IntactCopy::Archived(_))),
                 "{at}"
             );
-            assert_eq!(intact(start, good, &bad, &Neighbors::default()), None);
+            assert_eq!(find_intact_copy(start, good, &bad, &Neighbors::default()), None);
         }
     }
 
@@ -194,10 +194,10 @@ mod tests {
         test_support::end_wal_segment(&mut switched);
         let mut other = switched.clone();
         other[SEGMENT - 1] ^= 1;
-        let judge = |other: &[u8]| intact(Lsn(0), &switched, other, &Neighbors::default());
-        assert_eq!(judge(&other), Some(Intact::Both));
+        let resolve = |other: &[u8]| find_intact_copy(Lsn(0), &switched, other, &Neighbors::default());
+        assert_eq!(resolve(&other), Some(IntactCopy::Both));
         // The system identifier, before the switch.
         other[24] ^= 1;
-        assert_eq!(judge(&other), None);
+        assert_eq!(resolve(&other), None);
     }
 }

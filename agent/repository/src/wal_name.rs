@@ -30,14 +30,14 @@ impl WalName {
     #[must_use]
     pub fn parse(name: &str) -> Option<WalName> {
         if let Some(stem) = name.strip_suffix(".history") {
-            return Some(WalName::History(TimelineId(number(stem)?)));
+            return Some(WalName::History(TimelineId(parse_hex(stem)?)));
         }
         if let Some(stem) = name.strip_suffix(".partial") {
             return Segment::parse(stem).map(WalName::Partial);
         }
         if let Some(stem) = name.strip_suffix(".backup") {
             let (segment, offset) = stem.split_once('.')?;
-            return Some(WalName::Label(Segment::parse(segment)?, number(offset)?));
+            return Some(WalName::Label(Segment::parse(segment)?, parse_hex(offset)?));
         }
         Segment::parse(name).map(WalName::Segment)
     }
@@ -68,9 +68,9 @@ impl Segment {
             return None;
         }
         Some(Segment {
-            timeline: TimelineId(number(&name[..8])?),
-            log: number(&name[8..16])?,
-            part: number(&name[16..])?,
+            timeline: TimelineId(parse_hex(&name[..8])?),
+            log: parse_hex(&name[8..16])?,
+            part: parse_hex(&name[16..])?,
         })
     }
 
@@ -99,12 +99,12 @@ impl Segment {
     }
 }
 
-fn number(digits: &str) -> Option<u32> {
-    let plain = digits.len() == 8
+fn parse_hex(digits: &str) -> Option<u32> {
+    let is_valid = digits.len() == 8
         && digits
             .bytes()
             .all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'));
-    plain.then(|| u32::from_str_radix(digits, 16).ok()).flatten()
+    is_valid.then(|| u32::from_str_radix(digits, 16).ok()).flatten()
 }
 
 #[cfg(test)]
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_and_written_as_the_server_does() {
+    fn names_round_trip() {
         for name in [
             "0000000100000016000000B3",
             "0000000100000016000000B3.partial",

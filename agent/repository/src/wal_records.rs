@@ -1,17 +1,17 @@
 //! Iterates over the records in a WAL segment, and decodes the few fields that pgctl needs. Checksums are not verified.
 
 /// The header size of a segment's first page. The other pages have the short header.
-pub(crate) const FIRST_HEADER: usize = 40;
-pub(crate) const HEADER: usize = 24;
+pub(crate) const LONG_HEADER_BYTES: usize = 40;
+pub(crate) const SHORT_HEADER_BYTES: usize = 24;
 /// `XLP_FIRST_IS_CONTRECORD`: the page begins with the continuation of a record.
-pub(crate) const CONTINUES: u16 = 1;
+pub(crate) const FIRST_IS_CONTRECORD: u16 = 1;
 /// `XLP_LONG_HEADER`
 pub(crate) const LONG_HEADER: u16 = 2;
 /// The size of a record's header, followed by the offsets of its fields.
-const RECORD: usize = 24;
-const XID_AT: usize = 4;
-pub(crate) const INFO_AT: usize = 16;
-pub(crate) const MANAGER_AT: usize = 17;
+const RECORD_HEADER_BYTES: usize = 24;
+const XID_OFFSET: usize = 4;
+pub(crate) const INFO_OFFSET: usize = 16;
+pub(crate) const RMID_OFFSET: usize = 17;
 /// The maximum number of bytes returned per record. That covers a tablespace creation, whose path has at most 1024
 /// bytes.
 const RECORD_MAX: usize = 1200;
@@ -21,27 +21,27 @@ pub(crate) const ALIGNMENT: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Record {
     /// The record's offset in the segment.
-    pub at: usize,
+    pub offset: usize,
     /// Up to `RECORD_MAX` bytes of the record, as far as they are in this segment.
     pub bytes: Vec<u8>,
     /// Whether some of those bytes are in the next segment.
-    pub is_cut_off: bool,
+    pub is_truncated: bool,
 }
 
 /// Returns a record's resource manager (`xl_rmid`) and its type within that manager.
-pub(crate) fn kind(record: &[u8]) -> Option<(u8, u8)> {
-    Some((*record.get(MANAGER_AT)?, record.get(INFO_AT)? & 0xf0))
+pub(crate) fn record_type(record: &[u8]) -> Option<(u8, u8)> {
+    Some((*record.get(RMID_OFFSET)?, record.get(INFO_OFFSET)? & 0xf0))
 }
 
 /// Returns the ID of the transaction that wrote the record, or 0 for none.
 pub(crate) fn xid(record: &[u8]) -> Option<u32> {
-    let four = record.get(XID_AT..)?.first_chunk::<4>()?;
+    let four = record.get(XID_OFFSET..)?.first_chunk::<4>()?;
     Some(u32::from_le_bytes(*four))
 }
 
 /// Returns the available main data of a record without block references, and its full length.
-pub(crate) fn data(record: &[u8]) -> Option<(&[u8], usize)> {
-    let mut rest = record.get(RECORD..)?;
+pub(crate) fn main_data(record: &[u8]) -> Option<(&[u8], usize)> {
+    let mut rest = record.get(RECORD_HEADER_BYTES..)?;
     // Skip the replication origin (253) and the top-level XID (252). The data length follows in short (255) or long
     // (254) form.
     loop {
@@ -63,29 +63,29 @@ pub(crate) fn data(record: &[u8]) -> Option<(&[u8], usize)> {
 }
 
 /// Reads the records of a segment in order.
-pub(crate) struct Pages<'a> {
+pub(crate) struct RecordReader<'a> {
     bytes: &'a [u8],
-    page: usize,
-    at: usize,
+    page_bytes: usize,
+    offset: usize,
 }
 
-impl<'a> Pages<'a> {
-    pub(crate) fn of(bytes: &'a [u8]) -> Pages<'a> {
+impl<'a> RecordReader<'a> {
+    pub(crate) fn new(bytes: &'a [u8]) -> RecordReader<'a> {
         let four = |at: usize| bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
         let page = four(36).map_or(0, u32::from_le_bytes);
         let page = usize::try_from(page).unwrap_or(0);
         // Content that is not a WAL segment has no records.
-        let known = page.is_power_of_two() && page >= 1024;
-        Pages {
+        let is_segment = page.is_power_of_two() && page >= 1024;
+        RecordReader {
             bytes,
-            page: if known { page } else { 1024 },
-            at: if known { 0 } else { bytes.len() },
+            page_bytes: if is_segment { page } else { 1024 },
+            offset: if is_segment { 0 } else { bytes.len() },
         }
     }
 
     /// Returns the flags of the page at offset `at`, and the remaining length of the record that continues on it.
     fn flags(&self, at: usize) -> (u16, usize) {
-        let header = self.bytes.get(at..at + HEADER).unwrap_or(&[0; HEADER]);
+        let header = self.bytes.get(at..at + SHORT_HEADER_BYTES).unwrap_or(&[0; SHORT_HEADER_BYTES]);
         let rest = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
         (
             u16::from_le_bytes([header[2], header[3]]),
@@ -94,39 +94,39 @@ impl<'a> Pages<'a> {
     }
 
     /// Skips the page header, if positioned at one. Returns `false` if that page does not continue a record.
-    fn step_over_header(&mut self) -> bool {
-        if !self.at.is_multiple_of(self.page) {
+    fn skip_page_header(&mut self) -> bool {
+        if !self.offset.is_multiple_of(self.page_bytes) {
             return true;
         }
-        let (flags, _) = self.flags(self.at);
-        self.at += if flags & LONG_HEADER != 0 {
-            FIRST_HEADER
+        let (flags, _) = self.flags(self.offset);
+        self.offset += if flags & LONG_HEADER != 0 {
+            LONG_HEADER_BYTES
         } else {
-            HEADER
+            SHORT_HEADER_BYTES
         };
-        flags & CONTINUES != 0
+        flags & FIRST_IS_CONTRECORD != 0
     }
 
     /// Consumes `length` bytes, or up to the end of the segment, and returns at most [`RECORD_MAX`] of them. The flag
     /// is `false` if the record was abandoned.
     fn take(&mut self, length: usize) -> (Vec<u8>, bool) {
         let mut taken = Vec::new();
-        let mut left = length;
-        while left > 0 && self.at < self.bytes.len() {
-            let begins = self.at.is_multiple_of(self.page) && left < length;
-            let before = self.at;
-            if !self.step_over_header() && begins {
+        let mut remaining = length;
+        while remaining > 0 && self.offset < self.bytes.len() {
+            let expects_continuation = self.offset.is_multiple_of(self.page_bytes) && remaining < length;
+            let before = self.offset;
+            if !self.skip_page_header() && expects_continuation {
                 // The server crashed within the record, and wrote another one over its remainder.
-                self.at = before;
+                self.offset = before;
                 return (taken, false);
             }
-            let end = (self.at / self.page + 1) * self.page;
-            let now = left.min(end.min(self.bytes.len()).saturating_sub(self.at));
-            let wanted = now.min(RECORD_MAX.saturating_sub(taken.len()));
-            taken.extend_from_slice(self.bytes.get(self.at..self.at + wanted).unwrap_or_default());
-            self.at += now;
-            left -= now;
-            if now == 0 {
+            let end = (self.offset / self.page_bytes + 1) * self.page_bytes;
+            let chunk_len = remaining.min(end.min(self.bytes.len()).saturating_sub(self.offset));
+            let wanted = chunk_len.min(RECORD_MAX.saturating_sub(taken.len()));
+            taken.extend_from_slice(self.bytes.get(self.offset..self.offset + wanted).unwrap_or_default());
+            self.offset += chunk_len;
+            remaining -= chunk_len;
+            if chunk_len == 0 {
                 break;
             }
         }
@@ -134,41 +134,41 @@ impl<'a> Pages<'a> {
     }
 
     /// Returns the continuation of the previous segment's last record, if the segment begins with one.
-    pub(crate) fn rest_of_a_record(&mut self) -> Vec<u8> {
-        if self.at >= self.bytes.len() {
+    pub(crate) fn leading_continuation(&mut self) -> Vec<u8> {
+        if self.offset >= self.bytes.len() {
             return Vec::new();
         }
         let (flags, length) = self.flags(0);
-        if flags & CONTINUES == 0 {
+        if flags & FIRST_IS_CONTRECORD == 0 {
             return Vec::new();
         }
-        self.at = FIRST_HEADER;
+        self.offset = LONG_HEADER_BYTES;
         let (rest, _) = self.take(length);
         rest
     }
 
-    pub(crate) fn record(&mut self) -> Option<Record> {
+    pub(crate) fn next_record(&mut self) -> Option<Record> {
         loop {
-            self.at = self.at.next_multiple_of(ALIGNMENT);
-            if self.at >= self.bytes.len() {
+            self.offset = self.offset.next_multiple_of(ALIGNMENT);
+            if self.offset >= self.bytes.len() {
                 return None;
             }
-            self.step_over_header();
-            let four = self.bytes.get(self.at..self.at + 4)?;
+            self.skip_page_header();
+            let four = self.bytes.get(self.offset..self.offset + 4)?;
             let length = u32::from_le_bytes([four[0], four[1], four[2], four[3]]);
             let length = usize::try_from(length).ok()?;
             // Only zeros follow the last record.
-            if length < RECORD {
+            if length < RECORD_HEADER_BYTES {
                 return None;
             }
-            let at = self.at;
-            let (bytes, is_whole) = self.take(length);
-            if is_whole {
-                let is_cut_off = bytes.len() < length.min(RECORD_MAX);
+            let at = self.offset;
+            let (bytes, is_valid) = self.take(length);
+            if is_valid {
+                let is_truncated = bytes.len() < length.min(RECORD_MAX);
                 return Some(Record {
-                    at,
+                    offset: at,
                     bytes,
-                    is_cut_off,
+                    is_truncated,
                 });
             }
         }
@@ -188,9 +188,9 @@ pub(crate) mod tests {
         let all: Vec<Vec<u8>> = filler(gap).into_iter().chain(records.iter().cloned()).collect();
         let header = |bytes: &mut Vec<u8>, rest: usize| {
             let first = bytes.len().is_multiple_of(SEGMENT);
-            let length = if first { FIRST_HEADER } else { HEADER };
+            let length = if first { LONG_HEADER_BYTES } else { SHORT_HEADER_BYTES };
             let mut header = vec![0; length];
-            let flags = u16::from(rest > 0) * CONTINUES + u16::from(first) * LONG_HEADER;
+            let flags = u16::from(rest > 0) * FIRST_IS_CONTRECORD + u16::from(first) * LONG_HEADER;
             header[2..4].copy_from_slice(&flags.to_le_bytes());
             header[16..20].copy_from_slice(&u32::try_from(rest).expect("short").to_le_bytes());
             if first {
@@ -211,10 +211,10 @@ pub(crate) mod tests {
         (bytes[..SEGMENT].to_vec(), bytes[SEGMENT..].to_vec())
     }
 
-    pub(crate) fn record(manager: u8, info: u8, data: &[u8]) -> Vec<u8> {
-        let mut record = vec![0; RECORD];
-        record[INFO_AT] = info;
-        record[MANAGER_AT] = manager;
+    pub(crate) fn record(rmid: u8, info: u8, data: &[u8]) -> Vec<u8> {
+        let mut record = vec![0; RECORD_HEADER_BYTES];
+        record[INFO_OFFSET] = info;
+        record[RMID_OFFSET] = rmid;
         match u8::try_from(data.len()) {
             Ok(length) => record.extend([255, length]),
             Err(_) => {

@@ -2,11 +2,11 @@
 //! before reporting success.
 
 use agent_core::pg::{SystemId, TimelineId};
-use repository::{Line, Repository, RepositoryConfig, Segment, Source, WalFileContent, WalName};
+use repository::{IncarnationKey, Repository, RepositoryConfig, Segment, WalSource, WalFileContent, WalName};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const FOLDER: &str = "PGCTL_FLUSHES_IN";
+const DIR_VARIABLE: &str = "PGCTL_FLUSHES_IN";
 const SYSTEM: SystemId = SystemId(77);
 const MIB: u64 = 1 << 20;
 
@@ -25,23 +25,23 @@ fn segment() -> WalFileContent {
 #[tokio::test]
 #[ignore = "a process that another test starts"]
 async fn process_that_archives() {
-    let folder = PathBuf::from(std::env::var(FOLDER).expect("it is started by the other test"));
-    let config = RepositoryConfig::directory("main", folder.join("repository"));
+    let dir = PathBuf::from(std::env::var(DIR_VARIABLE).expect("it is started by the other test"));
+    let config = RepositoryConfig::directory("main", dir.join("repository"));
     let repository = Repository::open_to_write(&config, None).await.expect("opens");
-    let source = Source {
-        line: Line::new("demo", SYSTEM),
+    let source = WalSource {
+        incarnation: IncarnationKey::new("demo", SYSTEM),
         node: "n1".to_owned(),
         epoch: 1,
         now: String::new(),
         diverged: false,
     };
     repository.put_wal(&segment(), &source).await.expect("is put");
-    std::fs::write(folder.join("answered"), "").expect("is written");
+    std::fs::write(dir.join("answered"), "").expect("is written");
 }
 
 /// Returns the system calls that `test` makes, one per line, or `None` if strace cannot run.
-fn calls_of(test: &str, folder: &Path) -> Option<Vec<String>> {
-    let out = folder.join("calls");
+fn traced_calls(test: &str, dir: &Path) -> Option<Vec<String>> {
+    let out = dir.join("calls");
     let done = Command::new("strace")
         .args([
             "-f",
@@ -53,7 +53,7 @@ fn calls_of(test: &str, folder: &Path) -> Option<Vec<String>> {
         .arg(&out)
         .arg(std::env::current_exe().expect("this test's program"))
         .args(["--exact", test, "--ignored"])
-        .env(FOLDER, folder)
+        .env(DIR_VARIABLE, dir)
         .output();
     if !done.is_ok_and(|done| done.status.success()) {
         return None;
@@ -63,29 +63,29 @@ fn calls_of(test: &str, folder: &Path) -> Option<Vec<String>> {
 }
 
 #[test]
-fn a_segment_is_flushed_before_it_has_its_name_and_its_name_before_it_is_said_to_be_archived() {
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::create_dir(folder.path().join("repository")).expect("a folder");
-    let Some(calls) = calls_of("process_that_archives", folder.path()) else {
+fn segment_and_directory_are_flushed_before_success() {
+    let dir = tempfile::tempdir().expect("a folder");
+    std::fs::create_dir(dir.path().join("repository")).expect("a folder");
+    let Some(calls) = traced_calls("process_that_archives", dir.path()) else {
         test_support::skip("strace", "could not run strace");
         return;
     };
-    assert!(folder.path().join("answered").exists(), "{calls:#?}");
+    assert!(dir.path().join("answered").exists(), "{calls:#?}");
     let name = "000000010000000000000005";
-    let find = |what: &dyn Fn(&str) -> bool| calls.iter().position(|call| what(call));
+    let find = |predicate: &dyn Fn(&str) -> bool| calls.iter().position(|call| predicate(call));
     let flush = |call: &str| call.contains(" fsync(") || call.contains(" fdatasync(");
-    let named =
+    let named_at =
         find(&|call: &str| (call.contains(" link") || call.contains(" rename")) && call.contains(name));
-    let named = named.unwrap_or_else(|| panic!("it never got its name: {calls:#?}"));
+    let named_at = named_at.unwrap_or_else(|| panic!("it never got its name: {calls:#?}"));
     let content = find(&|call: &str| flush(call) && call.contains(name));
     assert!(
-        content.is_some_and(|at| at < named),
+        content.is_some_and(|at| at < named_at),
         "the content is not flushed first: {calls:#?}"
     );
     // Find the flush of the directory itself.
-    let folder = calls
+    let dir = calls
         .iter()
-        .skip(named)
+        .skip(named_at)
         .position(|call| flush(call) && call.contains("/wal/00000001/00000000>"));
-    assert!(folder.is_some(), "its name is not flushed: {calls:#?}");
+    assert!(dir.is_some(), "its name is not flushed: {calls:#?}");
 }

@@ -5,10 +5,10 @@
 
 use agent_core::pg::{SystemId, TimelineId};
 use repository::{
-    Error, Line, Repository, RepositoryConfig, S3, Segment, Source, Stored, WalFileContent, WalName,
-    mend_segment, verify,
+    Error, IncarnationKey, Repository, RepositoryConfig, S3, Segment, WalSource, PutOutcome, WalFileContent, WalName,
+    repair_segment, verify,
 };
-use scripted_store::{Act, Asked, Call, ScriptedStore};
+use scripted_store::{Behavior, Operation, Call, ScriptedStore};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -42,9 +42,9 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
     WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("a segment")
 }
 
-fn source(line: &Line) -> Source {
-    Source {
-        line: line.clone(),
+fn source(incarnation: &IncarnationKey) -> WalSource {
+    WalSource {
+        incarnation: incarnation.clone(),
         node: "n1".to_owned(),
         epoch: 1,
         now: String::new(),
@@ -52,125 +52,125 @@ fn source(line: &Line) -> Source {
     }
 }
 
-struct Rig {
+struct Fixture {
     store: ScriptedStore,
     repository: Repository,
-    line: Line,
+    incarnation: IncarnationKey,
 }
 
-impl Rig {
-    async fn new() -> Rig {
+impl Fixture {
+    async fn new() -> Fixture {
         let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("a server");
         let repository = Repository::open_to_write(&config(&store, "b"), None).await;
-        Rig {
+        Fixture {
             repository: repository.expect("opens"),
-            line: Line::new("demo", SYSTEM),
+            incarnation: IncarnationKey::new("demo", SYSTEM),
             store,
         }
     }
 
-    async fn put(&self, file: &WalFileContent) -> Result<repository::Stored, Error> {
-        self.repository.put_wal(file, &source(&self.line)).await
+    async fn put(&self, file: &WalFileContent) -> Result<repository::PutOutcome, Error> {
+        self.repository.put_wal(file, &source(&self.incarnation)).await
     }
 
-    async fn comes_out(&self, file: &WalFileContent) -> Result<bool, Error> {
-        let fetched = self.repository.get_wal(&self.line, file.name).await?;
+    async fn fetches_intact(&self, file: &WalFileContent) -> Result<bool, Error> {
+        let fetched = self.repository.get_wal(&self.incarnation, file.name).await?;
         Ok(fetched.header.hash == file.hash())
     }
 }
 
 /// Returns whether the call writes a WAL segment.
-fn of_wal(call: &Call) -> bool {
-    call.asked == Asked::Put && call.key.contains("/wal/")
+fn is_wal_put(call: &Call) -> bool {
+    call.operation == Operation::Put && call.key.contains("/wal/")
 }
 
 #[tokio::test]
-async fn a_store_is_not_taken_at_its_word() {
-    let rig = Rig::new().await;
-    for (number, act) in [(1, Act::Forget), (2, Act::SayExists), (3, Act::KeepHalf)] {
+async fn false_acknowledgment_does_not_count_as_archived() {
+    let fixture = Fixture::new().await;
+    for (number, fault) in [(1, Behavior::DropWrite), (2, Behavior::ClaimExists), (3, Behavior::KeepHalf)] {
         let file = segment(number, 1);
-        rig.store
-            .script(move |call| if of_wal(call) { act } else { Act::Serve });
-        let said = rig.put(&file).await;
-        assert!(said.is_err(), "{act:?} counts as archived: {said:?}");
-        assert!(said.is_err_and(|error| !error.is_missing()), "{act:?}");
-        rig.store.behave();
-        let again = rig.put(&file).await.expect("the server asks again");
+        fixture.store
+            .script(move |call| if is_wal_put(call) { fault } else { Behavior::Serve });
+        let result = fixture.put(&file).await;
+        assert!(result.is_err(), "{fault:?} counts as archived: {result:?}");
+        assert!(result.is_err_and(|error| !error.is_missing()), "{fault:?}");
+        fixture.store.reset_script();
+        let again = fixture.put(&file).await.expect("the server asks again");
         // A truncated object is repaired, and does not block archiving.
-        let mended = matches!(again, Stored::Mended(_));
-        assert_eq!(mended, act == Act::KeepHalf, "{act:?}: {again:?}");
-        assert!(rig.comes_out(&file).await.expect("is there"), "{act:?}");
+        let is_repaired = matches!(again, PutOutcome::Repaired(_));
+        assert_eq!(is_repaired, fault == Behavior::KeepHalf, "{fault:?}: {again:?}");
+        assert!(fixture.fetches_intact(&file).await.expect("is there"), "{fault:?}");
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_is_lost_is_no_second_writer() {
-    let rig = Rig::new().await;
+async fn lost_reply_is_not_a_conflict() {
+    let fixture = Fixture::new().await;
     let file = segment(1, 1);
     let calls = std::sync::atomic::AtomicU64::new(0);
-    rig.store.script(move |call| {
-        let first = of_wal(call) && calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
-        if first { Act::LoseAnswer } else { Act::Serve }
+    fixture.store.script(move |call| {
+        let first = is_wal_put(call) && calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
+        if first { Behavior::LoseResponse } else { Behavior::Serve }
     });
-    rig.put(&file).await.expect("it is there, and it is ours");
-    assert!(rig.comes_out(&file).await.expect("is there"));
-    let other = rig.put(&segment(1, 2)).await;
-    assert!(matches!(other, Err(Error::Different { .. })), "{other:?}");
+    fixture.put(&file).await.expect("it is there, and it is ours");
+    assert!(fixture.fetches_intact(&file).await.expect("is there"));
+    let other = fixture.put(&segment(1, 2)).await;
+    assert!(matches!(other, Err(Error::Conflict { .. })), "{other:?}");
 }
 
 #[tokio::test]
-async fn a_store_that_throttles_and_dawdles_is_waited_for() {
-    let rig = Rig::new().await;
-    rig.store.script(|call| match call.number % 3 {
-        0 => Act::Refuse(503),
-        1 => Act::Dawdle(Duration::from_millis(30)),
-        _ => Act::Serve,
+async fn tolerates_throttling_and_delays() {
+    let fixture = Fixture::new().await;
+    fixture.store.script(|call| match call.number % 3 {
+        0 => Behavior::Refuse(503),
+        1 => Behavior::Delay(Duration::from_millis(30)),
+        _ => Behavior::Serve,
     });
     for number in 1..4 {
         let file = segment(number, 1);
-        rig.put(&file).await.expect("in the end");
-        assert!(rig.comes_out(&file).await.expect("in the end"));
+        fixture.put(&file).await.expect("in the end");
+        assert!(fixture.fetches_intact(&file).await.expect("in the end"));
     }
 }
 
 #[tokio::test]
-async fn a_full_store_says_so_and_leaves_nothing_half() {
-    let rig = Rig::new().await;
-    let before = rig.store.keys();
-    rig.store.script(|call| {
-        if call.asked == Asked::Put {
-            Act::Refuse(507)
+async fn full_store_fails_without_partial_objects() {
+    let fixture = Fixture::new().await;
+    let before = fixture.store.keys();
+    fixture.store.script(|call| {
+        if call.operation == Operation::Put {
+            Behavior::Refuse(507)
         } else {
-            Act::Serve
+            Behavior::Serve
         }
     });
-    let said = rig.put(&segment(1, 1)).await;
-    assert!(matches!(said, Err(Error::Store { .. })), "{said:?}");
-    assert_eq!(rig.store.keys(), before);
+    let result = fixture.put(&segment(1, 1)).await;
+    assert!(matches!(result, Err(Error::Store { .. })), "{result:?}");
+    assert_eq!(fixture.store.keys(), before);
     // A bucket that rejects writes cannot be opened for writing either.
-    let opened = Repository::open_to_write(&config(&rig.store, "other"), None).await;
+    let opened = Repository::open_to_write(&config(&fixture.store, "other"), None).await;
     assert!(opened.is_err());
 }
 
 #[tokio::test]
-async fn what_is_damaged_never_comes_out_and_is_mended_from_another_repository() {
-    let rig = Rig::new().await;
-    let far = Repository::open_to_write(&config(&rig.store, "far"), None).await;
+async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
+    let fixture = Fixture::new().await;
+    let far = Repository::open_to_write(&config(&fixture.store, "far"), None).await;
     let far = far.expect("opens");
     let files: Vec<WalFileContent> = (1..5).map(|number| segment(number, 1)).collect();
     for file in &files {
-        rig.put(file).await.expect("put");
-        far.put_wal(file, &source(&rig.line)).await.expect("put");
+        fixture.put(file).await.expect("put");
+        far.put_wal(file, &source(&fixture.incarnation)).await.expect("put");
     }
-    rig.store.script(|call| {
-        let get = call.asked == Asked::Get && call.key.starts_with("b/demo");
-        if get { Act::Corrupt } else { Act::Serve }
+    fixture.store.script(|call| {
+        let get = call.operation == Operation::Get && call.key.starts_with("b/demo");
+        if get { Behavior::Corrupt } else { Behavior::Serve }
     });
-    let damaged = rig.comes_out(&files[0]).await;
+    let damaged = fixture.fetches_intact(&files[0]).await;
     assert!(matches!(damaged, Err(Error::Damaged { .. })), "{damaged:?}");
-    rig.store.behave();
+    fixture.store.reset_script();
     // Damage one segment at rest and delete another. Segment 9 is merely not archived yet.
-    rig.store.change(|objects| {
+    fixture.store.change(|objects| {
         let key = |name: &WalFileContent| {
             let name = name.name.to_string();
             let mut keys = objects
@@ -190,23 +190,23 @@ async fn what_is_damaged_never_comes_out_and_is_mended_from_another_repository()
         WalName::Segment(segment) => segment,
         _ => unreachable!("they are segments"),
     };
-    for (file, mends) in [(&files[0], false), (&files[1], true), (&files[2], true)] {
-        let mended = mend_segment(&rig.repository, &rig.line, std::slice::from_ref(&far), name(file)).await;
-        assert_eq!(mended.expect("answers"), mends, "{}", file.name);
-        assert!(rig.comes_out(file).await.expect("is whole"));
+    for (file, needs_repair) in [(&files[0], false), (&files[1], true), (&files[2], true)] {
+        let is_repaired = repair_segment(&fixture.repository, &fixture.incarnation, std::slice::from_ref(&far), name(file)).await;
+        assert_eq!(is_repaired.expect("answers"), needs_repair, "{}", file.name);
+        assert!(fixture.fetches_intact(file).await.expect("is whole"));
     }
-    let beyond = mend_segment(
-        &rig.repository,
-        &rig.line,
+    let beyond = repair_segment(
+        &fixture.repository,
+        &fixture.incarnation,
         std::slice::from_ref(&far),
         name(&segment(9, 1)),
     )
     .await;
     assert!(!beyond.expect("answers"), "no repository has the segment");
-    let verified = verify(&rig.repository, &rig.line, None, None, |_, _| {}).await;
+    let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
     assert_eq!(verified.expect("reads").findings, []);
     assert!(
-        rig.store
+        fixture.store
             .keys()
             .iter()
             .any(|key| key.contains("b/demo/77/quarantine/verify/"))
@@ -215,7 +215,7 @@ async fn what_is_damaged_never_comes_out_and_is_mended_from_another_repository()
 
 /// Injects all kinds of faults in a seeded random order. `PGCTL_TEST_ROUNDS` sets the number of seeds.
 #[tokio::test]
-async fn whatever_a_store_does_what_it_is_said_to_have_is_there() {
+async fn acknowledged_wal_survives_random_store_faults() {
     let rounds: u64 = std::env::var("PGCTL_TEST_ROUNDS")
         .ok()
         .and_then(|text| text.parse().ok())
@@ -225,25 +225,25 @@ async fn whatever_a_store_does_what_it_is_said_to_have_is_there() {
         .and_then(|text| text.parse().ok())
         .unwrap_or(1);
     for seed in first..first + rounds {
-        round(seed).await;
+        run_seed(seed).await;
     }
 }
 
-async fn round(seed: u64) {
-    let rig = Rig::new().await;
-    rig.store.script(move |call| {
+async fn run_seed(seed: u64) {
+    let fixture = Fixture::new().await;
+    fixture.store.script(move |call| {
         let mut number =
             seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ call.number.wrapping_mul(0xD1B5_4A32_D192_ED03);
         number ^= number >> 31;
         match number.wrapping_mul(0x94D0_49BB_1331_11EB) >> 58 {
-            0..=3 => Act::Refuse(503),
-            4..=6 => Act::Refuse(500),
-            7..=9 => Act::LoseAnswer,
-            10..=12 => Act::Forget,
-            13..=15 => Act::SayExists,
-            16..=18 => Act::Corrupt,
-            19..=21 => Act::Dawdle(Duration::from_millis(5)),
-            _ => Act::Serve,
+            0..=3 => Behavior::Refuse(503),
+            4..=6 => Behavior::Refuse(500),
+            7..=9 => Behavior::LoseResponse,
+            10..=12 => Behavior::DropWrite,
+            13..=15 => Behavior::ClaimExists,
+            16..=18 => Behavior::Corrupt,
+            19..=21 => Behavior::Delay(Duration::from_millis(5)),
+            _ => Behavior::Serve,
         }
     });
     let files: Vec<WalFileContent> = (1..9).map(|number| segment(number, 1)).collect();
@@ -251,29 +251,29 @@ async fn round(seed: u64) {
     for file in &files {
         // The server retries until the file is acknowledged.
         let mut tries = 0;
-        while let Err(error) = rig.put(file).await {
+        while let Err(error) = fixture.put(file).await {
             tries += 1;
             assert!(tries < 40, "seed {seed}: never archived: {error}");
-            let different = matches!(error, Error::Different { .. });
+            let different = matches!(error, Error::Conflict { .. });
             assert!(!different, "seed {seed}: conflict without a second writer: {error}");
         }
         archived.push(file);
         // A read returns the stored content or an error, but never reports the object as missing.
-        match rig.comes_out(file).await {
+        match fixture.fetches_intact(file).await {
             Ok(same) => assert!(same, "seed {seed}: {} has other content", file.name),
             Err(error) => assert!(!error.is_missing(), "seed {seed}: {error}"),
         }
     }
-    rig.store.behave();
+    fixture.store.reset_script();
     for file in archived {
-        let whole = rig.comes_out(file).await;
+        let fetched = fixture.fetches_intact(file).await;
         assert!(
-            whole.is_ok_and(|same| same),
+            fetched.is_ok_and(|same| same),
             "seed {seed}: {} was acknowledged but is not intact",
             file.name
         );
     }
-    let verified = verify(&rig.repository, &rig.line, None, None, |_, _| {}).await;
+    let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
     let verified = verified.expect("reads all of it");
     assert_eq!(verified.findings, [], "seed {seed}");
 }

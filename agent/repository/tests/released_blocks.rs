@@ -1,7 +1,7 @@
 //! Restores the block-level backups that release 0.3.0 wrote. `released/README.md` describes them.
 
 use agent_core::pg::SystemId;
-use repository::{Line, Repository, RepositoryConfig, backups, owner, restore_into, restore_over, verify};
+use repository::{IncarnationKey, Repository, RepositoryConfig, backups, owner, restore_into, restore_delta, verify};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,7 @@ async fn block_level_backups_of_48344fd7_restore_exactly() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/48344fd7-blocks");
     let expected = fs::read(fixture.join("expected.json")).expect("readable");
     let expected: BTreeMap<String, Hashes> = serde_json::from_slice(&expected).expect("JSON");
-    let line = Line::new("demo", SystemId(77));
+    let incarnation = IncarnationKey::new("demo", SystemId(77));
     for (name, key_file) in [("plain", None), ("encrypted", Some(fixture.join("key")))] {
         let scratch = tempfile::tempdir().expect("a directory");
         let copied = std::process::Command::new("cp")
@@ -39,12 +39,12 @@ async fn block_level_backups_of_48344fd7_restore_exactly() {
             ..RepositoryConfig::directory(name, scratch.path().join(name))
         };
         let repository = Repository::open(&config).await.expect("opens");
-        let claim = owner(&repository, &line).await.expect("readable");
+        let claim = owner(&repository, &incarnation).await.expect("readable");
         assert_eq!(claim.expect("an owner").1.cluster_id, "released");
-        let verified = verify(&repository, &line, None, None, |_, _| ()).await;
+        let verified = verify(&repository, &incarnation, None, None, |_, _| ()).await;
         assert_eq!(verified.expect("verifies").findings, [], "{name}");
 
-        let all = backups(&repository, &line).await.expect("lists");
+        let all = backups(&repository, &incarnation).await.expect("lists");
         assert!(all.iter().map(|backup| &backup.id).eq(expected.keys()), "{name}");
         let delta = scratch.path().join("delta");
         fs::create_dir(&delta).expect("created");
@@ -53,7 +53,7 @@ async fn block_level_backups_of_48344fd7_restore_exactly() {
             fs::create_dir(&fresh).expect("created");
             let restored = restore_into(&repository, backup, &fresh, &[], |_| (), |_| Ok(())).await;
             restored.expect(&backup.id);
-            let restored = restore_over(&repository, backup, &delta, &[], |_| (), |_| Ok(())).await;
+            let restored = restore_delta(&repository, backup, &delta, &[], |_| (), |_| Ok(())).await;
             restored.expect(&backup.id);
             for directory in [&fresh, &delta] {
                 let mut found = Hashes::new();

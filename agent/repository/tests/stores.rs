@@ -11,7 +11,7 @@
 
 use agent_core::pg::{SystemId, TimelineId};
 use repository::{
-    Azure, Error, Gcs, Line, Repository, RepositoryConfig, S3, Source, Stored, WalFileContent, WalName,
+    Azure, Error, Gcs, IncarnationKey, Repository, RepositoryConfig, S3, WalSource, PutOutcome, WalFileContent, WalName,
 };
 use scripted_store::ScriptedStore;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -19,13 +19,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Python and Node start slowly on a busy machine.
-const STARTS_WITHIN: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An emulator process, which is killed on drop.
 struct Emulator {
     child: Child,
     port: u16,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Drop for Emulator {
@@ -43,13 +43,13 @@ impl Emulator {
             test_support::skip(variable, "the variable is not set");
             return None;
         };
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a folder");
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let port = free.local_addr().expect("its number").port();
         drop(free);
         let child = Command::new(&program)
-            .args(arguments(port, &folder.path().display().to_string()))
-            .current_dir(folder.path())
+            .args(arguments(port, &dir.path().display().to_string()))
+            .current_dir(dir.path())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
@@ -57,13 +57,13 @@ impl Emulator {
         let mut emulator = Emulator {
             child,
             port,
-            _folder: folder,
+            _dir: dir,
         };
         let begun = Instant::now();
         while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
             let ended = emulator.child.try_wait().expect("its state");
             assert!(ended.is_none(), "{program} has ended: {ended:?}");
-            assert!(begun.elapsed() < STARTS_WITHIN, "{program} does not listen");
+            assert!(begun.elapsed() < START_TIMEOUT, "{program} does not listen");
             std::thread::sleep(Duration::from_millis(50));
         }
         Some(emulator)
@@ -74,14 +74,14 @@ impl Emulator {
     }
 }
 
-fn somewhere() -> RepositoryConfig {
+fn config_without_location() -> RepositoryConfig {
     let mut config = RepositoryConfig::directory("bucket", "/");
     config.path = None;
     config
 }
 
 fn s3(endpoint: &str, bucket: &str) -> RepositoryConfig {
-    let mut config = somewhere();
+    let mut config = config_without_location();
     config.s3 = Some(S3 {
         bucket: bucket.to_owned(),
         prefix: format!("run-{}", std::process::id()),
@@ -103,12 +103,12 @@ fn python(script: &str, arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_bucket_of_s3_keeps_its_promises() {
+async fn s3_satisfies_store_contract() {
     if let Ok(url) = std::env::var("PGCTL_TEST_S3") {
         let (endpoint, bucket) = url
             .rsplit_once('/')
             .expect("PGCTL_TEST_S3 is http://HOST:PORT/BUCKET");
-        return keeps_its_promises(s3(endpoint, bucket), s3(endpoint, "no-such-bucket")).await;
+        return check_store_contract(s3(endpoint, bucket), s3(endpoint, "no-such-bucket")).await;
     }
     let listen = |port: u16, _: &str| {
         ["-H", "127.0.0.1", "-p", &port.to_string()]
@@ -120,7 +120,7 @@ async fn a_bucket_of_s3_keeps_its_promises() {
     };
     let make = "import sys, urllib.request as u; u.urlopen(u.Request(sys.argv[1], method='PUT'))";
     python(make, &[&format!("{}/pgctl", moto.url())]);
-    keeps_its_promises(s3(&moto.url(), "pgctl"), s3(&moto.url(), "no-such-bucket")).await;
+    check_store_contract(s3(&moto.url(), "pgctl"), s3(&moto.url(), "no-such-bucket")).await;
 }
 
 /// Azurite's well-known development account and key.
@@ -129,7 +129,7 @@ const AZURITE: (&str, &str) = (
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==",
 );
 
-const MAKE_CONTAINER: &str = "
+const CREATE_CONTAINER_SCRIPT: &str = "
 import base64, email.utils, hashlib, hmac, sys, urllib.request as u
 url, account, key, container = sys.argv[1:]
 date = email.utils.formatdate(usegmt=True)
@@ -140,29 +140,29 @@ u.urlopen(u.Request(f'{url}/{account}/{container}?restype=container', method='PU
 ";
 
 #[tokio::test]
-async fn a_container_of_azure_keeps_its_promises() {
-    let listen = |port: u16, folder: &str| {
+async fn azure_satisfies_store_contract() {
+    let listen = |port: u16, dir: &str| {
         let port = port.to_string();
-        let words = [
+        let arguments = [
             "--blobHost",
             "127.0.0.1",
             "--blobPort",
             &port,
             "--location",
-            folder,
+            dir,
             "--silent",
         ];
-        words.map(str::to_owned).to_vec()
+        arguments.map(str::to_owned).to_vec()
     };
     let Some(azurite) = Emulator::start("PGCTL_TEST_AZURITE", listen) else {
         return;
     };
-    python(MAKE_CONTAINER, &[&azurite.url(), AZURITE.0, AZURITE.1, "pgctl"]);
-    let folder = tempfile::tempdir().expect("a folder");
-    let key_file = folder.path().join("key");
+    python(CREATE_CONTAINER_SCRIPT, &[&azurite.url(), AZURITE.0, AZURITE.1, "pgctl"]);
+    let dir = tempfile::tempdir().expect("a folder");
+    let key_file = dir.path().join("key");
     std::fs::write(&key_file, AZURITE.1).expect("writable");
     let config = |container: &str| {
-        let mut config = somewhere();
+        let mut config = config_without_location();
         config.azure = Some(Azure {
             container: container.to_owned(),
             prefix: "some/where".to_owned(),
@@ -172,14 +172,14 @@ async fn a_container_of_azure_keeps_its_promises() {
         });
         config
     };
-    keeps_its_promises(config("pgctl"), config("no-such-container")).await;
+    check_store_contract(config("pgctl"), config("no-such-container")).await;
 }
 
 #[tokio::test]
-async fn a_bucket_of_google_keeps_its_promises() {
+async fn gcs_satisfies_store_contract() {
     let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("a server");
     let config = |prefix: &str| {
-        let mut config = somewhere();
+        let mut config = config_without_location();
         config.gcs = Some(Gcs {
             bucket: "pgctl".to_owned(),
             prefix: prefix.to_owned(),
@@ -189,7 +189,7 @@ async fn a_bucket_of_google_keeps_its_promises() {
         });
         config
     };
-    keeps_its_promises(config("some/where"), config("else/where")).await;
+    check_store_contract(config("some/where"), config("else/where")).await;
     assert!(
         store
             .keys()
@@ -198,9 +198,9 @@ async fn a_bucket_of_google_keeps_its_promises() {
     );
 }
 
-/// Checks the contract on `config`. `gone` is a location without a repository.
-async fn keeps_its_promises(config: RepositoryConfig, gone: RepositoryConfig) {
-    let line = Line::new("demo", SystemId(77));
+/// Checks the contract on `config`. `empty_location` is a location without a repository.
+async fn check_store_contract(config: RepositoryConfig, empty_location: RepositoryConfig) {
+    let incarnation = IncarnationKey::new("demo", SystemId(77));
     let repository = Repository::open_to_write(&config, None)
         .await
         .expect("opens, and its probe passes");
@@ -208,8 +208,8 @@ async fn keeps_its_promises(config: RepositoryConfig, gone: RepositoryConfig) {
         let name = WalName::History(TimelineId(timeline));
         WalFileContent::check(name, SystemId(77), text.into()).expect("a history")
     };
-    let source = Source {
-        line: line.clone(),
+    let source = WalSource {
+        incarnation: incarnation.clone(),
         node: "n1".to_owned(),
         epoch: 1,
         now: String::new(),
@@ -217,22 +217,22 @@ async fn keeps_its_promises(config: RepositoryConfig, gone: RepositoryConfig) {
     };
     let (first, second) = (history(2, "1\t0/500000\tx\n"), history(2, "1\t0/600000\tx\n"));
     let put = repository.put_wal(&first, &source).await.expect("put");
-    assert!(matches!(put, Stored::Written(_)));
+    assert!(matches!(put, PutOutcome::Written(_)));
     assert_eq!(
         repository.put_wal(&first, &source).await.expect("again"),
-        Stored::Already
+        PutOutcome::AlreadyStored
     );
     let refused = repository.put_wal(&second, &source).await;
-    assert!(matches!(refused, Err(Error::Different { .. })), "{refused:?}");
-    let fetched = repository.get_wal(&line, first.name).await.expect("comes out");
+    assert!(matches!(refused, Err(Error::Conflict { .. })), "{refused:?}");
+    let fetched = repository.get_wal(&incarnation, first.name).await.expect("comes out");
     assert_eq!(fetched.header.hash, first.hash());
-    let missing = repository.get_wal(&line, WalName::History(TimelineId(3))).await;
+    let missing = repository.get_wal(&incarnation, WalName::History(TimelineId(3))).await;
     assert!(missing.is_err_and(|error| error.is_missing()));
-    let lines = repository.lines("demo").await.expect("lists");
-    assert_eq!(lines, std::slice::from_ref(&line));
-    let there = repository::inventory(&repository, &line).await.expect("lists");
-    assert_eq!(there.histories.len(), 1);
-    let verified = repository::verify(&repository, &line, None, None, |_, _| {})
+    let incarnations = repository.incarnations("demo").await.expect("lists");
+    assert_eq!(incarnations, std::slice::from_ref(&incarnation));
+    let archived = repository::inventory(&repository, &incarnation).await.expect("lists");
+    assert_eq!(archived.histories.len(), 1);
+    let verified = repository::verify(&repository, &incarnation, None, None, |_, _| {})
         .await
         .expect("reads all of it");
     assert!(
@@ -243,7 +243,7 @@ async fn keeps_its_promises(config: RepositoryConfig, gone: RepositoryConfig) {
     let again = Repository::open_to_write(&config, Some(repository.id())).await;
     assert_eq!(again.expect("opens").id(), repository.id());
 
-    let opened = Repository::open(&gone).await;
+    let opened = Repository::open(&empty_location).await;
     assert!(
         opened.is_err_and(|error| !error.is_missing()),
         "a wrong location must not look like an empty repository"

@@ -1,28 +1,28 @@
 //! Aborts and undoes rollouts. An interrupted step is cleaned up or found to be complete. Completed steps are reverted
 //! in reverse order.
 
-use super::job::{Job, Stop};
+use super::job::{Job, StepFailure};
 use super::ledger;
-use super::look;
+use super::lock_monitor;
 use super::{concurrent, transaction};
-use agent_core::cluster::{RolloutAct, StepClass, StepReport};
+use agent_core::cluster::{RolloutCommand, StepClass, StepReport};
 
 /// Removes the leftovers of an interrupted step. If the step has already taken effect, or can only be completed, it is
 /// recorded as done instead.
-pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), Stop> {
-    let mut agent = job.agent().await?;
-    job.alone(&agent).await?;
+pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), StepFailure> {
+    let mut agent = job.agent_session().await?;
+    job.terminate_stale_sessions(&agent).await?;
     let role = job.server.rollout_role().unwrap_or_default().to_owned();
     ledger::prepare(&agent, &role).await?;
     let step = job.step(number)?;
-    let mut left = String::new();
+    let mut remaining_changes = String::new();
     if let Some(entry) = ledger::entry(&agent, job, number).await? {
-        let worker = job.worker(step).await?;
+        let worker = job.worker_session(step).await?;
         worker
             .rows("SET lock_timeout = 0; SET statement_timeout = 0")
             .await?;
-        if entry.complete || concurrent::wind_up(job, &worker, &agent, step).await? {
-            worker.rows(&ledger::mark(job, number)).await?;
+        if entry.complete || concurrent::settle_aborted_step(job, &worker, &agent, step).await? {
+            worker.rows(&ledger::mark_complete_sql(job, number)).await?;
             ledger::confirm(&mut agent, job, number).await?;
             let report = StepReport {
                 epoch: job.epoch,
@@ -30,54 +30,54 @@ pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), Stop> {
                 note: "completed before the rollout was aborted".to_owned(),
                 ..StepReport::default()
             };
-            return job.done(number, report).await;
+            return job.record_done(number, report).await;
         }
         if entry.rows > 0 && !step.can_be_undone() {
-            left = format!(
+            remaining_changes = format!(
                 "{} rows updated by step {} stay changed; exclude them before you apply the statement again",
                 entry.rows,
                 number + 1
             );
         }
-        worker.rows(&ledger::forget(job, number)).await?;
+        worker.rows(&ledger::delete_sql(job, number)).await?;
     }
-    job.propose(RolloutAct::Cleaned {
+    job.propose(RolloutCommand::Cleaned {
         id: job.rollout.id.clone(),
         step: number,
         epoch: job.epoch,
-        left,
+        left: remaining_changes,
     })
     .await
 }
 
-/// Reverts the earlier steps of a statement after the server rejected its step `refused`. Run unsplit, the failed
+/// Reverts the earlier steps of a statement after the server rejected its step `rejected_step`. Run unsplit, the failed
 /// statement would have changed nothing.
 ///
 /// Returns the number of the statement's first step, or `None` if there are no earlier steps. Fails if one of them
 /// cannot be undone.
-pub(super) async fn whole_statement(job: &Job, refused: u32) -> Result<Option<u32>, Stop> {
-    let first = refused.saturating_sub(job.step(refused)?.parts_before);
-    if first == refused {
+pub(super) async fn revert_statement(job: &Job, rejected_step: u32) -> Result<Option<u32>, StepFailure> {
+    let first = rejected_step.saturating_sub(job.step(rejected_step)?.parts_before);
+    if first == rejected_step {
         return Ok(None);
     }
-    for number in first..refused {
+    for number in first..rejected_step {
         if !job.step(number)?.can_be_undone() {
-            return Err(Stop::Refused(format!("step {} cannot be undone", number + 1)));
+            return Err(StepFailure::Rejected(format!("step {} cannot be undone", number + 1)));
         }
     }
-    for number in (first..refused).rev() {
-        take_back(job, number).await?;
+    for number in (first..rejected_step).rev() {
+        revert_step(job, number).await?;
     }
     // Otherwise a retry would resume at the old position, although the objects are then recreated.
-    let agent = job.agent().await?;
-    agent.rows(&ledger::forget(job, refused)).await?;
+    let agent = job.agent_session().await?;
+    agent.rows(&ledger::delete_sql(job, rejected_step)).await?;
     Ok(Some(first))
 }
 
 /// Reverts a step and records that in the replicated state.
-pub(super) async fn undo(job: &Job, number: u32) -> Result<(), Stop> {
-    take_back(job, number).await?;
-    job.propose(RolloutAct::Undone {
+pub(super) async fn undo(job: &Job, number: u32) -> Result<(), StepFailure> {
+    revert_step(job, number).await?;
+    job.propose(RolloutCommand::Undone {
         id: job.rollout.id.clone(),
         step: number,
         epoch: job.epoch,
@@ -86,37 +86,37 @@ pub(super) async fn undo(job: &Job, number: u32) -> Result<(), Stop> {
 }
 
 /// Reverts a step. Its ledger row is deleted in the same transaction or afterward.
-async fn take_back(job: &Job, number: u32) -> Result<(), Stop> {
-    let agent = job.agent().await?;
-    job.alone(&agent).await?;
+async fn revert_step(job: &Job, number: u32) -> Result<(), StepFailure> {
+    let agent = job.agent_session().await?;
+    job.terminate_stale_sessions(&agent).await?;
     let step = job.step(number)?;
-    job.tell(|live| {
+    job.update_status(|live| {
         live.step = number;
-        live.doing = "undoing";
+        live.activity = "undoing";
     });
     if let Some(entry) = ledger::entry(&agent, job, number).await? {
-        let worker = job.worker(step).await?;
+        let worker = job.worker_session(step).await?;
         match &step.class {
             StepClass::CreateIndex { .. } if entry.position.is_some() => {
-                worker.rows(&ledger::forget(job, number)).await?;
+                worker.rows(&ledger::delete_sql(job, number)).await?;
             }
             StepClass::CreateIndex { table, index, .. } => {
                 let sql = "SET lock_timeout = 0; SET statement_timeout = 0";
                 worker.rows(sql).await?;
-                let there = format!(
+                let find_index = format!(
                     "SELECT i.indexrelid::pg_catalog.regclass::text FROM pg_catalog.pg_index i \
                      JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid WHERE i.indrelid = {}::oid AND c.relname = \
                      (pg_catalog.parse_ident({}))[1]",
-                    super::sql::relation(table),
+                    super::sql::regclass_sql(table),
                     super::sql::literal(index)
                 );
-                if let Some(name) = worker.text(&there).await? {
+                if let Some(name) = worker.query_text(&find_index).await? {
                     let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS {name}");
-                    look::watched(&agent, worker.pid, worker.run(&drop)).await.0?;
+                    lock_monitor::measure_stall(&agent, worker.pid, worker.run(&drop)).await.0?;
                 }
-                worker.rows(&ledger::forget(job, number)).await?;
+                worker.rows(&ledger::delete_sql(job, number)).await?;
             }
-            _ => transaction::take_back(job, number, step, &worker, &agent).await?,
+            _ => transaction::revert(job, number, step, &worker, &agent).await?,
         }
     }
     Ok(())

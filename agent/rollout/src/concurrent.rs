@@ -3,33 +3,33 @@
 //! These steps are monitored while they run and can leave objects behind if interrupted. Most block no other session,
 //! so they run without a lock timeout.
 
-use super::job::{Job, Stop};
+use super::job::{Job, StepFailure};
 use super::ledger;
-use super::look;
-use super::probe::{self, IndexState, Wanted};
-use super::queue::Queue;
+use super::lock_monitor;
+use super::step_state::{self, IndexState, IndexSpec};
+use super::lock_queue::LockQueue;
 use super::sql::{Db, field};
 use agent_core::cluster::{RolloutStep, StepClass, StepReport};
-use agent_core::rollout::{Trouble, trouble};
+use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::SqlError;
 use std::time::{Duration, Instant};
 
 /// How often to report a statement's progress and check for cancellation.
-const TICK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of attempts for a statement that fails with a deadlock.
-const TRIES: u32 = 5;
+const MAX_DEADLOCK_ATTEMPTS: u32 = 5;
 /// How long to wait for a canceled statement to return.
-const CANCELLED_WITHIN: Duration = Duration::from_secs(10);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Executes the step. `begun` is true if an earlier attempt recorded its start in the ledger.
-pub(super) async fn carry(
+pub(super) async fn execute(
     job: &Job,
     number: u32,
     step: &RolloutStep,
     agent: &Db,
     begun: bool,
-) -> Result<StepReport, Stop> {
-    let worker = job.worker(step).await?;
+) -> Result<StepReport, StepFailure> {
+    let worker = job.worker_session(step).await?;
     worker
         .rows("SET lock_timeout = 0; SET statement_timeout = 0")
         .await?;
@@ -38,71 +38,71 @@ pub(super) async fn carry(
         epoch: job.epoch,
         ..StepReport::default()
     };
-    if !begun && let Some(why) = out_of_place(&worker, step).await? {
-        return Err(Stop::Refused(why));
+    if !begun && let Some(why) = missing_object_error(&worker, step).await? {
+        return Err(StepFailure::Rejected(why));
     }
-    if !begun && matches!(built(&worker, &step.class).await?, IndexState::Done) {
-        worker.rows(&ledger::mark_found(job, number)).await?;
+    if !begun && matches!(index_state(&worker, &step.class).await?, IndexState::Done) {
+        worker.rows(&ledger::mark_preexisting_sql(job, number)).await?;
         report.note = "the index already existed with the same definition".to_owned();
         return Ok(report);
     }
-    worker.rows(&ledger::begin(job, number)).await?;
-    let queue = Queue::of(job, agent, &worker, step).await?;
+    worker.rows(&ledger::mark_started_sql(job, number)).await?;
+    let queue = LockQueue::new(job, agent, &worker, step).await?;
     loop {
-        job.break_off()?;
-        match left(&worker, step).await? {
-            Left::Nothing(note) => {
+        job.ensure_not_aborted()?;
+        match remaining_work(&worker, step).await? {
+            RemainingWork::Nothing(note) => {
                 report.note = if report.tries == 0 { note } else { String::new() };
                 break;
             }
-            Left::Remove(broken) => {
-                remove(job, &worker, agent, &broken).await?;
+            RemainingWork::Remove(invalid_indexes) => {
+                drop_indexes(job, &worker, agent, &invalid_indexes).await?;
                 continue;
             }
-            Left::Run(sql) => {
+            RemainingWork::Run(sql) => {
                 if !step.patient {
-                    let timeout = queue.turn(report.tries).await?;
+                    let timeout = queue.wait_for_turn(report.tries).await?;
                     worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
                 }
                 report.tries += 1;
                 let tries = report.tries;
-                job.tell(|live| {
-                    live.doing = "running";
+                job.update_status(|live| {
+                    live.activity = "running";
                     live.tries = tries;
                 });
-                let (stall, ran) = watched(job, &worker, agent, &sql).await;
+                let (stall, result) = run_monitored(job, &worker, agent, &sql).await;
                 report.stall_ms = report.stall_ms.max(stall);
-                match ran {
+                match result {
                     // The progress of these classes cannot be detected, so they are done once the statement succeeds.
                     Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
                     Ok(()) => {}
-                    Err(Broken::Ordered) => return Err(Stop::Ordered),
-                    Err(Broken::By(error)) => match trouble(error.code.as_deref()) {
-                        Trouble::Locked if !step.patient => {
-                            queue.step_back(report.tries, &error.message).await?;
+                    Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
+                    Err(Interruption::Error(error)) => match classify_sqlstate(error.code.as_deref()) {
+                        SqlErrorClass::LockUnavailable if !step.patient => {
+                            queue.back_off(report.tries, &error.message).await?;
                         }
-                        Trouble::Locked if report.tries < TRIES => {}
-                        Trouble::Lost => return Err(error.into()),
+                        SqlErrorClass::LockUnavailable if report.tries < MAX_DEADLOCK_ATTEMPTS => {}
+                        SqlErrorClass::ConnectionLost => return Err(error.into()),
                         _ => {
                             // Do not keep invalid indexes while the rollout waits for an operator.
-                            tidy(job, &worker, agent, step).await?;
-                            if half_way(&worker, step).await?.is_none() {
-                                worker.rows(&ledger::forget(job, number)).await?;
+                            drop_leftover_indexes(job, &worker, agent, step).await?;
+                            if partial_effect(&worker, step).await?.is_none() {
+                                worker.rows(&ledger::delete_sql(job, number)).await?;
                             }
-                            return Err(Stop::Refused(error.message));
+                            return Err(StepFailure::Rejected(error.message));
                         }
                     },
                 }
             }
         }
     }
-    worker.rows(&ledger::mark(job, number)).await?;
+    worker.rows(&ledger::mark_complete_sql(job, number)).await?;
     report.took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     Ok(report)
 }
 
 /// The next action that a step needs.
-enum Left {
+enum RemainingWork {
     /// The step is complete. The note explains why, in case no statement had to run.
     Nothing(String),
     /// Drop these leftover indexes of an interrupted attempt, then check again.
@@ -110,43 +110,43 @@ enum Left {
     Run(String),
 }
 
-async fn left(worker: &Db, step: &RolloutStep) -> Result<Left, Stop> {
+async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork, StepFailure> {
     let sql = step.sql.join("; ");
     Ok(match &step.class {
         StepClass::CreateIndex {
             table,
             if_exists: true,
             ..
-        } if !probe::exists(worker, table).await? => {
-            Left::Nothing("the table was dropped concurrently".to_owned())
+        } if !step_state::exists(worker, table).await? => {
+            RemainingWork::Nothing("the table was dropped concurrently".to_owned())
         }
-        StepClass::CreateIndex { .. } => match built(worker, &step.class).await? {
-            IndexState::Absent => Left::Run(sql),
-            IndexState::Done => Left::Nothing("an earlier attempt built the index".to_owned()),
-            IndexState::Broken(name) => Left::Remove(vec![name]),
-            IndexState::Other(definition) => {
-                return Err(Stop::Refused(format!(
+        StepClass::CreateIndex { .. } => match index_state(worker, &step.class).await? {
+            IndexState::Absent => RemainingWork::Run(sql),
+            IndexState::Done => RemainingWork::Nothing("an earlier attempt built the index".to_owned()),
+            IndexState::Invalid(name) => RemainingWork::Remove(vec![name]),
+            IndexState::Conflicting(definition) => {
+                return Err(StepFailure::Rejected(format!(
                     "a different index with this name already exists: {definition}; choose another name, or drop that index first"
                 )));
             }
         },
-        StepClass::DropIndex { index, .. } if probe::exists(worker, index).await? => Left::Run(sql),
-        StepClass::DropIndex { .. } => Left::Nothing("the index did not exist".to_owned()),
-        StepClass::Reindex { relation } => match probe::leftovers(worker, relation).await? {
-            broken if broken.is_empty() => Left::Run(sql),
-            broken => Left::Remove(broken),
+        StepClass::DropIndex { index, .. } if step_state::exists(worker, index).await? => RemainingWork::Run(sql),
+        StepClass::DropIndex { .. } => RemainingWork::Nothing("the index did not exist".to_owned()),
+        StepClass::Reindex { relation } => match step_state::reindex_leftovers(worker, relation).await? {
+            invalid_indexes if invalid_indexes.is_empty() => RemainingWork::Run(sql),
+            invalid_indexes => RemainingWork::Remove(invalid_indexes),
         },
-        StepClass::Detach { parent, child } => match probe::attached(worker, parent, child).await? {
-            None => Left::Nothing("the partition was already detached".to_owned()),
-            Some(false) => Left::Run(sql),
-            Some(true) => Left::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE")),
+        StepClass::Detach { parent, child } => match step_state::detach_pending(worker, parent, child).await? {
+            None => RemainingWork::Nothing("the partition was already detached".to_owned()),
+            Some(false) => RemainingWork::Run(sql),
+            Some(true) => RemainingWork::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE")),
         },
-        StepClass::Outside | StepClass::Transaction | StepClass::Backfill { .. } => Left::Run(sql),
+        StepClass::Outside | StepClass::Transaction | StepClass::Backfill { .. } => RemainingWork::Run(sql),
     })
 }
 
 /// Returns the state of the index that the step builds.
-async fn built(worker: &Db, class: &StepClass) -> Result<IndexState, Stop> {
+async fn index_state(worker: &Db, class: &StepClass) -> Result<IndexState, StepFailure> {
     let StepClass::CreateIndex {
         table,
         index,
@@ -157,23 +157,23 @@ async fn built(worker: &Db, class: &StepClass) -> Result<IndexState, Stop> {
     else {
         return Ok(IndexState::Absent);
     };
-    let wanted = Wanted {
+    let spec = IndexSpec {
         table,
         index,
         unique: *unique,
         definition,
     };
-    probe::index(worker, wanted).await
+    step_state::find_index_state(worker, spec).await
 }
 
 /// Returns an error message if a step that has not started yet would remove an object that does not exist.
-async fn out_of_place(worker: &Db, step: &RolloutStep) -> Result<Option<String>, Stop> {
+async fn missing_object_error(worker: &Db, step: &RolloutStep) -> Result<Option<String>, StepFailure> {
     Ok(match &step.class {
         StepClass::DropIndex {
             index,
             if_exists: false,
-        } if !probe::exists(worker, index).await? => Some(format!("index {index} does not exist")),
-        StepClass::Detach { parent, child } if probe::attached(worker, parent, child).await?.is_none() => {
+        } if !step_state::exists(worker, index).await? => Some(format!("index {index} does not exist")),
+        StepClass::Detach { parent, child } if step_state::detach_pending(worker, parent, child).await?.is_none() => {
             Some(format!("table {child} is not a partition of {parent}"))
         }
         _ => None,
@@ -182,113 +182,113 @@ async fn out_of_place(worker: &Db, step: &RolloutStep) -> Result<Option<String>,
 
 /// The reason why an interrupted step can no longer be reverted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum HalfWay {
+enum PartialEffect {
     /// The step has taken effect.
     Done,
     /// The step left an index that no query uses, or a partition that only some queries see.
-    Begun,
+    MustComplete,
 }
 
-/// Returns how far a step got, after `tidy` has run. `None` means that it had no effect.
-async fn half_way(worker: &Db, step: &RolloutStep) -> Result<Option<HalfWay>, Stop> {
-    let half = |there: Option<bool>| match there {
-        None => Some(HalfWay::Done),
-        Some(true) => Some(HalfWay::Begun),
+/// Returns how far a step got, after `drop_leftover_indexes` has run. `None` means that it had no effect.
+async fn partial_effect(worker: &Db, step: &RolloutStep) -> Result<Option<PartialEffect>, StepFailure> {
+    let classify = |in_progress: Option<bool>| match in_progress {
+        None => Some(PartialEffect::Done),
+        Some(true) => Some(PartialEffect::MustComplete),
         Some(false) => None,
     };
     Ok(match &step.class {
-        StepClass::CreateIndex { .. } => match built(worker, &step.class).await {
-            Ok(IndexState::Done) => Some(HalfWay::Done),
-            Err(stop @ Stop::Unclear(_)) => return Err(stop),
+        StepClass::CreateIndex { .. } => match index_state(worker, &step.class).await {
+            Ok(IndexState::Done) => Some(PartialEffect::Done),
+            Err(stop @ StepFailure::Indeterminate(_)) => return Err(stop),
             _ => None,
         },
-        StepClass::DropIndex { index, .. } => half(probe::whole(worker, index).await?.map(|whole| !whole)),
-        StepClass::Detach { parent, child } => half(probe::attached(worker, parent, child).await?),
+        StepClass::DropIndex { index, .. } => classify(step_state::index_is_valid(worker, index).await?.map(|valid| !valid)),
+        StepClass::Detach { parent, child } => classify(step_state::detach_pending(worker, parent, child).await?),
         _ => None,
     })
 }
 
 /// Cleans up or completes an aborted step so that nothing is left half done. Returns whether the step has taken effect.
-pub(super) async fn wind_up(job: &Job, worker: &Db, agent: &Db, step: &RolloutStep) -> Result<bool, Stop> {
-    tidy(job, worker, agent, step).await?;
-    let half_way = half_way(worker, step).await?;
-    if half_way == Some(HalfWay::Begun)
-        && let Left::Run(sql) = left(worker, step).await?
+pub(super) async fn settle_aborted_step(job: &Job, worker: &Db, agent: &Db, step: &RolloutStep) -> Result<bool, StepFailure> {
+    drop_leftover_indexes(job, worker, agent, step).await?;
+    let effect = partial_effect(worker, step).await?;
+    if effect == Some(PartialEffect::MustComplete)
+        && let RemainingWork::Run(sql) = remaining_work(worker, step).await?
     {
-        job.tell(|live| {
-            live.doing = "cleaning-up";
+        job.update_status(|live| {
+            live.activity = "cleaning-up";
             live.detail = format!("completing an operation that cannot be canceled: {sql}");
         });
-        look::watched(agent, worker.pid, worker.run(&sql)).await.0?;
+        lock_monitor::measure_stall(agent, worker.pid, worker.run(&sql)).await.0?;
     }
-    Ok(half_way.is_some())
+    Ok(effect.is_some())
 }
 
 /// Drops the invalid indexes that an attempt left behind.
-async fn tidy(job: &Job, worker: &Db, agent: &Db, step: &RolloutStep) -> Result<(), Stop> {
-    let broken = match &step.class {
-        StepClass::CreateIndex { .. } => match built(worker, &step.class).await {
-            Ok(IndexState::Broken(name)) => vec![name],
+async fn drop_leftover_indexes(job: &Job, worker: &Db, agent: &Db, step: &RolloutStep) -> Result<(), StepFailure> {
+    let invalid_indexes = match &step.class {
+        StepClass::CreateIndex { .. } => match index_state(worker, &step.class).await {
+            Ok(IndexState::Invalid(name)) => vec![name],
             _ => Vec::new(),
         },
-        StepClass::Reindex { relation } => probe::leftovers(worker, relation).await?,
+        StepClass::Reindex { relation } => step_state::reindex_leftovers(worker, relation).await?,
         _ => Vec::new(),
     };
-    remove(job, worker, agent, &broken).await
+    drop_indexes(job, worker, agent, &invalid_indexes).await
 }
 
-async fn remove(job: &Job, worker: &Db, agent: &Db, broken: &[String]) -> Result<(), Stop> {
-    for index in broken {
-        job.tell(|live| {
-            live.doing = "cleaning-up";
+async fn drop_indexes(job: &Job, worker: &Db, agent: &Db, invalid_indexes: &[String]) -> Result<(), StepFailure> {
+    for index in invalid_indexes {
+        job.update_status(|live| {
+            live.activity = "cleaning-up";
             live.detail.clone_from(index);
         });
         let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS {index}");
-        look::of_index(agent, worker, index, &drop).await.0?;
+        lock_monitor::run_index_statement(agent, worker, index, &drop).await.0?;
     }
     Ok(())
 }
 
 /// The reason why a statement did not complete.
-enum Broken {
-    By(SqlError),
-    Ordered,
+enum Interruption {
+    Error(SqlError),
+    Canceled,
 }
 
 /// Runs a long statement, reports its progress, and cancels it if the rollout is aborted. Also returns the longest
 /// observed wait of another session, in milliseconds.
-async fn watched(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, Result<(), Broken>) {
+async fn run_monitored(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, Result<(), Interruption>) {
     let work = async {
         let statement = worker.run(sql);
         tokio::pin!(statement);
         loop {
             tokio::select! {
                 biased;
-                ran = &mut statement => return ran.map(drop).map_err(Broken::By),
-                () = tokio::time::sleep(TICK) => {}
+                result = &mut statement => return result.map(drop).map_err(Interruption::Error),
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
-            match job.break_off() {
-                Ok(()) => progress(job, agent, worker.pid).await,
-                Err(Stop::Ordered) => {
+            match job.ensure_not_aborted() {
+                Ok(()) => report_progress(job, agent, worker.pid).await,
+                Err(StepFailure::Canceled) => {
                     let cancel = format!("SELECT pg_cancel_backend({})", worker.pid);
                     if let Err(error) = agent.rows(&cancel).await {
-                        return Err(Broken::By(error));
+                        return Err(Interruption::Error(error));
                     }
                     // If the statement does not return, its session is terminated before the next attempt.
-                    let _ = tokio::time::timeout(CANCELLED_WITHIN, &mut statement).await;
-                    return Err(Broken::Ordered);
+                    let _ = tokio::time::timeout(CANCEL_TIMEOUT, &mut statement).await;
+                    return Err(Interruption::Canceled);
                 }
-                Err(Stop::Unclear(message) | Stop::Refused(message) | Stop::InTheWay(message)) => {
-                    return Err(Broken::By(SqlError { code: None, message }));
+                Err(StepFailure::Indeterminate(message) | StepFailure::Rejected(message) | StepFailure::Blocked(message)) => {
+                    return Err(Interruption::Error(SqlError { code: None, message }));
                 }
             }
         }
     };
-    let (ran, stall) = look::watched(agent, worker.pid, work).await;
-    (stall, ran)
+    let (result, stall) = lock_monitor::measure_stall(agent, worker.pid, work).await;
+    (stall, result)
 }
 
-async fn progress(job: &Job, agent: &Db, pid: i32) {
+async fn report_progress(job: &Job, agent: &Db, pid: i32) {
     let sql = format!(
         "SELECT p.phase, p.lockers_done || '/' || p.lockers_total, p.blocks_done, p.blocks_total, \
          coalesce((SELECT a.application_name || ' (pid ' || a.pid || ', transaction of ' || \
@@ -309,5 +309,5 @@ async fn progress(job: &Job, agent: &Db, pid: i32) {
             field(row, 4)
         ));
     }
-    job.tell(|live| live.detail = detail);
+    job.update_status(|live| live.detail = detail);
 }

@@ -1,8 +1,8 @@
 //! Converts between the gRPC messages and the core's rollout types.
 
-use super::live::Live;
+use super::step_status::StepStatus;
 use agent_core::cluster::{
-    CancelOnly, PastRollout, Rollout, RolloutLimits, RolloutPhase, RolloutPlan, RolloutStep, StepClass,
+    CancelFilter, PastRollout, Rollout, RolloutLimits, RolloutPhase, RolloutPlan, RolloutStep, StepClass,
 };
 use agent_core::redact;
 use proto::rollout as wire;
@@ -17,15 +17,15 @@ pub(super) fn plan(plan: wire::Plan) -> Result<RolloutPlan, String> {
         return Err("database name must be 1 to 63 bytes long".to_owned());
     }
     let steps: Result<Vec<RolloutStep>, String> = plan.steps.into_iter().map(step).collect();
-    let wanted = plan.limits.unwrap_or_default();
+    let requested_limits = plan.limits.unwrap_or_default();
     Ok(RolloutPlan {
         name: plan.name.chars().take(200).collect(),
         database: plan.database,
         steps: steps?,
-        limits: limits(&wanted),
-        cancel_only: CancelOnly {
-            roles: wanted.cancel_roles,
-            applications: wanted.cancel_applications,
+        limits: limits(&requested_limits),
+        cancel_only: CancelFilter {
+            roles: requested_limits.cancel_roles,
+            applications: requested_limits.cancel_applications,
         },
     })
 }
@@ -42,7 +42,7 @@ fn limits(limits: &wire::Limits) -> RolloutLimits {
     }
 }
 
-fn limits_shown(plan: &RolloutPlan) -> wire::Limits {
+fn limits_to_proto(plan: &RolloutPlan) -> wire::Limits {
     wire::Limits {
         lock_budget_s: plan.limits.lock_budget_s,
         cancel_blockers_s: plan.limits.cancel_blockers_s,
@@ -152,17 +152,17 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
         ended_unix_ms: rollout.ended.map(|at| at.0),
         fingerprint: rollout.fingerprint.clone(),
         longest_stall_ms: rollout.longest_stall_ms(),
-        limits: Some(limits_shown(&rollout.plan)),
+        limits: Some(limits_to_proto(&rollout.plan)),
         ..Default::default()
     }
 }
 
 /// Returns the status of the running step, if there is one.
-pub(super) fn live(rollout: &Rollout, live: &Live) -> Option<wire::Live> {
-    let at_work = !rollout.phase.ended() && !live.doing.is_empty() && rollout.phase != RolloutPhase::Failed;
-    at_work.then(|| wire::Live {
+pub(super) fn live(rollout: &Rollout, live: &StepStatus) -> Option<wire::Live> {
+    let running = !rollout.phase.has_ended() && !live.activity.is_empty() && rollout.phase != RolloutPhase::Failed;
+    running.then(|| wire::Live {
         step: live.step,
-        doing: live.doing.to_owned(),
+        doing: live.activity.to_owned(),
         detail: redact::text(&live.detail),
         tries: live.tries,
         stall_ms: live.stall_ms,

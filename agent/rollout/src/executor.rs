@@ -1,12 +1,12 @@
 //! Executes the moves that the core's step function returns.
 
-use super::job::{Job, Stop};
+use super::job::{Job, StepFailure};
 use super::{Rollouts, backfill, cleanup, concurrent, fingerprint, ledger, transaction};
 use agent_core::cluster::{
-    ClusterState, ProcedureKey, ProcedureKind, RolloutAct, RolloutPhase, StepClass, StepError, StepReport,
+    ClusterState, ProcedureKey, ProcedureKind, RolloutCommand, RolloutPhase, StepClass, StepError, StepReport,
 };
 use agent_core::ids::Epoch;
-use agent_core::rollout::{Move, next_move};
+use agent_core::rollout::{RolloutAction, next_move};
 use agent_runner::{Claim, DEADLINE, Executor, Next, Runner, Then};
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ impl Rollouts {
     /// Executes rollouts while this node is the primary, until `stop` is set or Raft has stopped.
     pub async fn run(self: Arc<Self>, stop: watch::Receiver<bool>) {
         let runner = Runner {
-            executor: &Moves(&self),
+            executor: &MoveExecutor(&self),
             consensus: self.consensus.as_ref(),
             meters: &self.meters,
         };
@@ -25,10 +25,10 @@ impl Rollouts {
     }
 }
 
-struct Moves<'a>(&'a Arc<Rollouts>);
+struct MoveExecutor<'a>(&'a Arc<Rollouts>);
 
-impl Executor for Moves<'_> {
-    type Step = (Epoch, Move);
+impl Executor for MoveExecutor<'_> {
+    type Step = (Epoch, RolloutAction);
 
     fn next(&self, state: &ClusterState) -> Next<Self::Step> {
         let (Some(rollout), Some(_)) = (&state.rollouts.current, &self.0.server) else {
@@ -36,11 +36,11 @@ impl Executor for Moves<'_> {
         };
         let settled = match rollout.phase {
             RolloutPhase::Done => rollout.verified == state.epoch,
-            phase => phase.ended(),
+            phase => phase.has_ended(),
         };
-        match next_move(state, self.0.consensus.node_id(), (self.0.writable)()) {
-            Move::Rest if settled => Next::Idle,
-            Move::Rest => Next::Poll,
+        match next_move(state, self.0.consensus.node_id(), (self.0.writable_epoch)()) {
+            RolloutAction::Idle if settled => Next::Idle,
+            RolloutAction::Idle => Next::Poll,
             next => Next::Run(Claim {
                 key: ProcedureKey::new(ProcedureKind::Rollout, &rollout.id),
                 step: (state.epoch, next),
@@ -62,33 +62,33 @@ impl Executor for Moves<'_> {
                 return Ok(Then::Done);
             };
             let job = Job {
-                room: Arc::clone(self.0),
+                service: Arc::clone(self.0),
                 server,
                 rollout,
                 epoch,
             };
-            match make(&job, next).await {
+            match execute_move(&job, next).await {
                 Ok(()) => Ok(Then::RepeatAfter(Duration::ZERO)),
-                Err(stop) => settle(&job, next, stop).await,
+                Err(failure) => handle_failure(&job, next, failure).await,
             }
         })
     }
 }
 
-async fn make(job: &Job, next: Move) -> Result<(), Stop> {
+async fn execute_move(job: &Job, next: RolloutAction) -> Result<(), StepFailure> {
     let id = job.rollout.id.clone();
     let epoch = job.epoch;
     match next {
-        Move::Rest => Ok(()),
-        Move::Verify => {
-            job.tell(|live| live.doing = "verifying");
-            let kept = ledger::kept(&job.agent().await?, job).await?;
-            let kept = kept.min(job.rollout.next());
-            verified(job, kept, false).await
+        RolloutAction::Idle => Ok(()),
+        RolloutAction::Verify => {
+            job.update_status(|live| live.activity = "verifying");
+            let completed_steps = ledger::completed(&job.agent_session().await?, job).await?;
+            let completed_steps = completed_steps.min(job.rollout.next_index());
+            record_verified_steps(job, completed_steps, false).await
         }
-        Move::Intend(step) => {
-            let node = job.room.consensus.node_id();
-            job.propose(RolloutAct::Intend {
+        RolloutAction::RecordIntent(step) => {
+            let node = job.service.consensus.node_id();
+            job.propose(RolloutCommand::Intend {
                 id,
                 step,
                 epoch,
@@ -96,52 +96,52 @@ async fn make(job: &Job, next: Move) -> Result<(), Stop> {
             })
             .await
         }
-        Move::Carry(step) => {
-            job.tell(|live| {
-                *live = super::live::Live {
+        RolloutAction::Execute(step) => {
+            job.update_status(|live| {
+                *live = super::step_status::StepStatus {
                     step,
-                    doing: "running",
+                    activity: "running",
                     ..Default::default()
                 };
             });
-            let report = carry(job, step).await?;
-            job.tell(|live| live.doing = "committing");
-            ledger::confirm(&mut job.agent().await?, job, step).await?;
+            let report = execute_step(job, step).await?;
+            job.update_status(|live| live.activity = "committing");
+            ledger::confirm(&mut job.agent_session().await?, job, step).await?;
             tracing::info!(rollout = %id, step, took_ms = report.took_ms, "rollout step completed");
-            job.done(step, report).await
+            job.record_done(step, report).await
         }
-        Move::Finish => {
-            let agent = job.agent().await?;
-            let fingerprint = fingerprint::of(&agent).await?;
-            job.propose(RolloutAct::Finished {
+        RolloutAction::Finish => {
+            let agent = job.agent_session().await?;
+            let fingerprint = fingerprint::compute(&agent).await?;
+            job.propose(RolloutCommand::Finished {
                 id,
                 epoch,
                 fingerprint,
             })
             .await
         }
-        Move::CleanUp(step) => cleanup::clean_up(job, step).await,
-        Move::Undo(step) => cleanup::undo(job, step).await,
-        Move::EndAbort => {
-            let done = agent_core::units::counted(job.rollout.next(), "step");
+        RolloutAction::CleanUp(step) => cleanup::clean_up(job, step).await,
+        RolloutAction::Undo(step) => cleanup::undo(job, step).await,
+        RolloutAction::FinishAbort => {
+            let done = agent_core::units::counted(job.rollout.next_index(), "step");
             let mut message = format!("aborted by an operator; {done} still applied");
             if !job.rollout.left.is_empty() {
                 message.push_str("; ");
                 message.push_str(&job.rollout.left);
             }
-            job.propose(RolloutAct::Aborted { id, epoch, message }).await
+            job.propose(RolloutCommand::Aborted { id, epoch, message }).await
         }
     }
 }
 
 /// Checks the ledger for the step's progress, then executes the step.
-async fn carry(job: &Job, number: u32) -> Result<StepReport, Stop> {
-    let agent = job.agent().await?;
-    job.alone(&agent).await?;
+async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure> {
+    let agent = job.agent_session().await?;
+    job.terminate_stale_sessions(&agent).await?;
     let role = job.server.rollout_role().unwrap_or_default().to_owned();
     ledger::prepare(&agent, &role).await?;
-    let known = ledger::entry(&agent, job, number).await?;
-    if let Some(entry) = known.as_ref().filter(|entry| entry.complete) {
+    let ledger_entry = ledger::entry(&agent, job, number).await?;
+    if let Some(entry) = ledger_entry.as_ref().filter(|entry| entry.complete) {
         return Ok(StepReport {
             epoch: job.epoch,
             rows: entry.rows,
@@ -151,58 +151,58 @@ async fn carry(job: &Job, number: u32) -> Result<StepReport, Stop> {
     }
     let step = job.step(number)?;
     if step.parts_before > 0 {
-        let kept = ledger::kept(&agent, job).await?;
-        if kept < number {
-            verified(job, kept, true).await?;
-            return Err(Stop::Unclear(
+        let completed_steps = ledger::completed(&agent, job).await?;
+        if completed_steps < number {
+            record_verified_steps(job, completed_steps, true).await?;
+            return Err(StepFailure::Indeterminate(
                 "repeating the earlier steps of this statement".to_owned(),
             ));
         }
     }
     match &step.class {
-        StepClass::Transaction => transaction::carry(job, number, step, &agent).await,
+        StepClass::Transaction => transaction::execute(job, number, step, &agent).await,
         StepClass::Backfill { table, set, filter } => {
-            let work = backfill::Work { table, set, filter };
-            backfill::carry(job, number, step, work, &agent, known).await
+            let work = backfill::BackfillSpec { table, set, filter };
+            backfill::execute(job, number, step, work, &agent, ledger_entry).await
         }
-        _ => concurrent::carry(job, number, step, &agent, known.is_some()).await,
+        _ => concurrent::execute(job, number, step, &agent, ledger_entry.is_some()).await,
     }
 }
 
 /// Records in the replicated state how many steps are in effect in the database.
-async fn verified(job: &Job, kept: u32, taken_back: bool) -> Result<(), Stop> {
-    let act = RolloutAct::Verified {
+async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) -> Result<(), StepFailure> {
+    let command = RolloutCommand::Verified {
         id: job.rollout.id.clone(),
         epoch: job.epoch,
-        kept,
-        taken_back,
+        kept: completed_steps,
+        taken_back: reverted,
     };
-    job.propose(act).await
+    job.propose(command).await
 }
 
 /// Records a step that the server rejected, which then waits for an operator. The runner retries other failures.
-async fn settle(job: &Job, next: Move, stop: Stop) -> Result<Then, StepError> {
-    let (next, stop) = match (next, stop) {
-        (Move::Carry(step), Stop::Refused(why)) => refused(job, step, why).await,
+async fn handle_failure(job: &Job, next: RolloutAction, failure: StepFailure) -> Result<Then, StepError> {
+    let (next, failure) = match (next, failure) {
+        (RolloutAction::Execute(step), StepFailure::Rejected(reason)) => revert_rejected_statement(job, step, reason).await,
         other => other,
     };
-    match (next, stop) {
-        (Move::Carry(step), Stop::Refused(why) | Stop::InTheWay(why)) => {
-            tracing::warn!(rollout = %job.rollout.id, step, why, "rollout step failed");
-            job.tell(|live| *live = Default::default());
-            let failed = RolloutAct::Failed {
+    match (next, failure) {
+        (RolloutAction::Execute(step), StepFailure::Rejected(reason) | StepFailure::Blocked(reason)) => {
+            tracing::warn!(rollout = %job.rollout.id, step, why = reason, "rollout step failed");
+            job.update_status(|live| *live = Default::default());
+            let failed = RolloutCommand::Failed {
                 id: job.rollout.id.clone(),
                 step,
                 epoch: job.epoch,
-                why,
-                begun: begun(job, step).await,
+                why: reason,
+                begun: may_have_effect(job, step).await,
             };
             job.propose(failed).await.map_err(StepError::retry)?;
         }
-        (_, Stop::Ordered) => job.tell(|live| *live = Default::default()),
-        (_, Stop::Refused(why) | Stop::InTheWay(why) | Stop::Unclear(why)) => {
-            job.tell(|live| live.detail.clone_from(&why));
-            return Err(StepError::retry(why));
+        (_, StepFailure::Canceled) => job.update_status(|live| *live = Default::default()),
+        (_, StepFailure::Rejected(reason) | StepFailure::Blocked(reason) | StepFailure::Indeterminate(reason)) => {
+            job.update_status(|live| live.detail.clone_from(&reason));
+            return Err(StepError::retry(reason));
         }
     }
     // By then this node has applied the change of phase.
@@ -211,32 +211,32 @@ async fn settle(job: &Job, next: Move, stop: Stop) -> Result<Then, StepError> {
 
 /// Reverts the earlier steps of a rejected statement before the failure is reported. Run unsplit, the statement would
 /// have left nothing behind. Returns the step at which the rollout stops, and the failure.
-async fn refused(job: &Job, step: u32, why: String) -> (Move, Stop) {
-    match cleanup::whole_statement(job, step).await {
-        Ok(None) => (Move::Carry(step), Stop::Refused(why)),
-        Ok(Some(first)) => match verified(job, first, true).await {
+async fn revert_rejected_statement(job: &Job, step: u32, reason: String) -> (RolloutAction, StepFailure) {
+    match cleanup::revert_statement(job, step).await {
+        Ok(None) => (RolloutAction::Execute(step), StepFailure::Rejected(reason)),
+        Ok(Some(first)) => match record_verified_steps(job, first, true).await {
             Ok(()) => {
-                let why = format!("{why}; the statement was fully reverted");
-                (Move::Carry(first), Stop::Refused(why))
+                let reason = format!("{reason}; the statement was fully reverted");
+                (RolloutAction::Execute(first), StepFailure::Rejected(reason))
             }
-            Err(stop) => (Move::Carry(step), Stop::Unclear(stop.to_string())),
+            Err(failure) => (RolloutAction::Execute(step), StepFailure::Indeterminate(failure.to_string())),
         },
-        Err(Stop::Refused(in_force)) => {
-            let why = format!(
-                "{why}; earlier steps of the statement remain in effect because they could not be reverted: {in_force}"
+        Err(StepFailure::Rejected(revert_error)) => {
+            let reason = format!(
+                "{reason}; earlier steps of the statement remain in effect because they could not be reverted: {revert_error}"
             );
-            (Move::Carry(step), Stop::Refused(why))
+            (RolloutAction::Execute(step), StepFailure::Rejected(reason))
         }
-        Err(other) => (Move::Carry(step), other),
+        Err(other) => (RolloutAction::Execute(step), other),
     }
 }
 
 /// Returns whether a rejected step may have had a partial effect.
-async fn begun(job: &Job, step: u32) -> bool {
-    match job.agent().await {
-        Ok(agent) => ledger::begun(&agent, job, step).await.unwrap_or(true),
+async fn may_have_effect(job: &Job, step: u32) -> bool {
+    match job.agent_session().await {
+        Ok(agent) => ledger::may_have_effect(&agent, job, step).await.unwrap_or(true),
         // For example, the database does not exist.
-        Err(Stop::Refused(_)) => false,
+        Err(StepFailure::Rejected(_)) => false,
         Err(_) => true,
     }
 }

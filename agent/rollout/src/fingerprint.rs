@@ -3,10 +3,10 @@
 //! Databases with the same fingerprint have the same tables, columns, constraints, indexes, types, views, functions and
 //! triggers, in the same state of validity. Rows, OIDs and pgctl's own tables are ignored.
 
-use super::job::Stop;
+use super::job::StepFailure;
 use super::sql::Db;
 
-const LINES: &str = "\
+const FINGERPRINT_SQL: &str = "\
 WITH spaces AS (SELECT oid, nspname FROM pg_namespace \
     WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'pgctl')), \
 relations AS (SELECT c.*, s.nspname, format('%I.%I', s.nspname, c.relname) AS full_name \
@@ -41,13 +41,13 @@ lines AS ( \
 ) SELECT md5(coalesce(string_agg(line, E'\\n' ORDER BY line COLLATE \"C\"), '')) FROM lines";
 
 /// Returns the fingerprint of the session's database.
-pub(super) async fn of(agent: &Db) -> Result<String, Stop> {
+pub(super) async fn compute(agent: &Db) -> Result<String, StepFailure> {
     // `pg_inherits.inhdetachpending` was added with `DETACH CONCURRENTLY` in PostgreSQL 14.
-    let pending = "SELECT current_setting('server_version_num')::int >= 140000";
-    let sql = if agent.truth(pending).await? {
-        LINES.to_owned()
+    let has_detach_pending = "SELECT current_setting('server_version_num')::int >= 140000";
+    let sql = if agent.query_bool(has_detach_pending).await? {
+        FINGERPRINT_SQL.to_owned()
     } else {
-        LINES.replace("i.inhdetachpending", "false")
+        FINGERPRINT_SQL.replace("i.inhdetachpending", "false")
     };
-    Ok(agent.text(&sql).await?.unwrap_or_default())
+    Ok(agent.query_text(&sql).await?.unwrap_or_default())
 }

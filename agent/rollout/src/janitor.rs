@@ -1,23 +1,23 @@
 //! Finds and repairs leftovers of earlier schema changes: interrupted index builds, pending partition detachments and
 //! constraints that were never validated.
 
-use super::look;
+use super::lock_monitor;
 use super::sql::{Db, field};
-use agent_core::rollout::{Trouble, lock_timeout_ms, pause_ms, trouble};
+use agent_core::rollout::{SqlErrorClass, lock_timeout_ms, retry_delay_ms, classify_sqlstate};
 use agent_ports::SqlError;
 use proto::rollout::Leftover;
 use std::time::Duration;
 
 /// Maximum number of attempts to acquire a repair's locks.
-const TRIES: u32 = 8;
+const MAX_LOCK_ATTEMPTS: u32 = 8;
 /// The lock timeout of a repair that blocks no query. Such a repair may run for any time, but counts as stalled if it
 /// waits this long for one lock or transaction.
 const STALL_MS: u64 = 300_000;
 const LOCK_NOT_AVAILABLE: &str = "55P03";
 
-const OURS: &str = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'pgctl')";
+const USER_SCHEMAS: &str = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'pgctl')";
 
-pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
+pub(super) async fn find_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let mut found = Vec::new();
     let building = "EXISTS (SELECT FROM pg_stat_progress_create_index p WHERE p.index_relid = i.indexrelid OR p.relid = i.indrelid)";
     // An index on a TOAST table is reported under the table that owns it.
@@ -27,14 +27,14 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
          EXISTS (SELECT FROM pg_constraint k WHERE k.conindid = i.indexrelid) \
          FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
          LEFT JOIN pg_class t ON t.reltoastrelid = i.indrelid \
-         WHERE NOT i.indisvalid AND c.relkind = 'i' AND ({OURS} OR n.nspname = 'pg_toast') AND NOT {building} ORDER BY 1"
+         WHERE NOT i.indisvalid AND c.relkind = 'i' AND ({USER_SCHEMAS} OR n.nspname = 'pg_toast') AND NOT {building} ORDER BY 1"
     );
     for row in agent.rows(&indexes).await? {
         let (index, table) = (field(&row, 0), field(&row, 1));
-        let of_rebuild = field(&row, 2) == "t";
+        let from_reindex = field(&row, 2) == "t";
         let drop = format!("DROP INDEX CONCURRENTLY {index}");
         found.push(Leftover {
-            kind: if of_rebuild {
+            kind: if from_reindex {
                 "leftover-index"
             } else {
                 "invalid-index"
@@ -46,7 +46,7 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
                 field(&row, 3)
             ),
             // A user may still want an invalid index that they created, so rebuild it instead of dropping it.
-            repair: match (of_rebuild, field(&row, 4) == "t") {
+            repair: match (from_reindex, field(&row, 4) == "t") {
                 (_, true) => String::new(),
                 (true, false) => drop,
                 (false, false) => format!("REINDEX INDEX CONCURRENTLY {index}"),
@@ -54,12 +54,12 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
             ..Leftover::default()
         });
     }
-    found.extend(in_parts(agent).await?);
+    found.extend(incomplete_partitioned_indexes(agent).await?);
     let constraints = format!(
         "SELECT CASE WHEN k.conrelid <> 0 THEN k.conrelid::regclass::text ELSE k.contypid::regtype::text END, \
          quote_ident(k.conname), pg_get_constraintdef(k.oid), k.conrelid <> 0, \
          pg_get_constraintdef(k.oid) LIKE '%NOT ENFORCED%' FROM pg_constraint k \
-         JOIN pg_namespace n ON n.oid = k.connamespace WHERE NOT k.convalidated AND k.conparentid = 0 AND {OURS} ORDER BY 1, 2"
+         JOIN pg_namespace n ON n.oid = k.connamespace WHERE NOT k.convalidated AND k.conparentid = 0 AND {USER_SCHEMAS} ORDER BY 1, 2"
     );
     for row in agent.rows(&constraints).await? {
         if field(&row, 4) == "t" {
@@ -78,31 +78,31 @@ pub(super) async fn look(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
             ..Leftover::default()
         });
     }
-    found.extend(pending(agent).await?);
-    found.extend(shadows(agent).await?);
+    found.extend(pending_detaches(agent).await?);
+    found.extend(migration_leftovers(agent).await?);
     Ok(found)
 }
 
 /// Finds indexes on partitioned tables that lack a valid index for some partitions.
-async fn in_parts(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
+async fn incomplete_partitioned_indexes(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let sql = format!(
         "SELECT format('%I.%I', n.nspname, c.relname), i.indrelid::regclass::text, coalesce((SELECT string_agg(p.inhrelid::regclass::text, \
          ', ' ORDER BY p.inhrelid::regclass::text) FROM pg_inherits p WHERE p.inhparent = i.indrelid AND NOT EXISTS \
          (SELECT FROM pg_inherits a JOIN pg_index x ON x.indexrelid = a.inhrelid \
          WHERE a.inhparent = i.indexrelid AND x.indrelid = p.inhrelid AND x.indisvalid)), '') \
          FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
-         WHERE NOT i.indisvalid AND c.relkind = 'I' AND {OURS} ORDER BY 1"
+         WHERE NOT i.indisvalid AND c.relkind = 'I' AND {USER_SCHEMAS} ORDER BY 1"
     );
     let rows = agent.rows(&sql).await?;
     let found = rows.iter().map(|row| {
-        let (index, table, without) = (field(row, 0), field(row, 1), field(row, 2));
+        let (index, table, missing_partitions) = (field(row, 0), field(row, 1), field(row, 2));
         Leftover {
             kind: "invalid-index".to_owned(),
             object: index.to_owned(),
-            detail: match without {
+            detail: match missing_partitions {
                 "" => format!("on {table}: every partition has its index; attach one of them again to make the parent index valid"),
                 _ => format!(
-                    "on {table}: no valid index is attached for {without}; build one CONCURRENTLY, then run ALTER INDEX \
+                    "on {table}: no valid index is attached for {missing_partitions}; build one CONCURRENTLY, then run ALTER INDEX \
                      {index} ATTACH PARTITION"
                 ),
             },
@@ -113,9 +113,9 @@ async fn in_parts(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     Ok(found.collect())
 }
 
-async fn pending(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
+async fn pending_detaches(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     if !agent
-        .truth("SELECT current_setting('server_version_num')::int >= 140000")
+        .query_bool("SELECT current_setting('server_version_num')::int >= 140000")
         .await?
     {
         return Ok(Vec::new());
@@ -137,10 +137,10 @@ async fn pending(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
 
 /// Finds disabled triggers, and columns and triggers whose names suggest a schema migration tool. Only an operator can
 /// decide whether they are still needed.
-async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
+async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     // Objects that an open schema version needs are not leftovers.
-    let known = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
-    let needed = if agent.truth(known).await? {
+    let has_versions_table = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
+    let needed = if agent.query_bool(has_versions_table).await? {
         "EXISTS (SELECT FROM pgctl.versions v CROSS JOIN LATERAL jsonb_array_elements(v.expansion->'tables') e \
          WHERE v.state <> 'contracted' AND e->>'schema' = n.nspname AND e->>'name' = c.relname)"
     } else {
@@ -149,23 +149,23 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let triggers = format!(
         "SELECT quote_ident(t.tgname), t.tgrelid::regclass::text, t.tgenabled = 'D', p.proname FROM pg_trigger t \
          JOIN pg_class c ON c.oid = t.tgrelid JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_proc p ON p.oid = t.tgfoid \
-         WHERE NOT t.tgisinternal AND {OURS} AND (t.tgenabled = 'D' OR NOT {needed} \
+         WHERE NOT t.tgisinternal AND {USER_SCHEMAS} AND (t.tgenabled = 'D' OR NOT {needed} \
          AND t.tgname ~ '^(_?pgroll_|[!~]?pgctl_|repack_|pg_osc_|reshape_)') \
          ORDER BY 2, 1"
     );
     let mut found = Vec::new();
     for row in agent.rows(&triggers).await? {
         let (trigger, table) = (field(&row, 0), field(&row, 1));
-        let off = field(&row, 2) == "t";
+        let disabled = field(&row, 2) == "t";
         found.push(Leftover {
-            kind: if off {
+            kind: if disabled {
                 "disabled-trigger"
             } else {
                 "orphaned-trigger"
             }
             .to_owned(),
             object: format!("{trigger} on {table}"),
-            detail: if off {
+            detail: if disabled {
                 "the trigger is disabled and no longer maintains or checks data".to_owned()
             } else {
                 format!(
@@ -180,7 +180,7 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let columns = format!(
         "SELECT a.attrelid::regclass::text, quote_ident(a.attname) FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid \
          JOIN pg_namespace n ON n.oid = c.relnamespace WHERE a.attnum > 0 AND NOT a.attisdropped AND c.relkind IN ('r', 'p') \
-         AND {OURS} AND NOT {needed} AND a.attname ~ '^(_pgroll_|pgctl_new_|__reshape_)' ORDER BY 1, 2"
+         AND {USER_SCHEMAS} AND NOT {needed} AND a.attname ~ '^(_pgroll_|pgctl_new_|__reshape_)' ORDER BY 1, 2"
     );
     for row in agent.rows(&columns).await? {
         found.push(Leftover {
@@ -197,20 +197,20 @@ async fn shadows(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
 /// Repairs the leftovers that need no decision by an operator.
 pub(super) async fn repair(worker: &Db, agent: &Db, found: &mut [Leftover]) -> Result<(), SqlError> {
     for leftover in found.iter_mut().filter(|leftover| !leftover.repair.is_empty()) {
-        leftover.outcome = match mend(worker, agent, &leftover.object, &leftover.repair).await {
+        leftover.outcome = match run_repair(worker, agent, &leftover.object, &leftover.repair).await {
             Ok(stall) => format!("repaired; other sessions waited at most {stall} ms"),
-            Err(error) if trouble(error.code.as_deref()) == Trouble::Lost => return Err(error),
+            Err(error) if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::ConnectionLost => return Err(error),
             Err(error) => format!("not repaired: {}", error.message),
         };
     }
     Ok(())
 }
 
-async fn mend(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<u64, SqlError> {
-    let patient = sql.contains("CONCURRENTLY") || sql.contains("VALIDATE");
+async fn run_repair(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<u64, SqlError> {
+    let non_blocking = sql.contains("CONCURRENTLY") || sql.contains("VALIDATE");
     let mut longest = 0;
-    for number in 0..TRIES {
-        let timeout = if patient {
+    for number in 0..MAX_LOCK_ATTEMPTS {
+        let timeout = if non_blocking {
             STALL_MS
         } else {
             lock_timeout_ms(number)
@@ -219,12 +219,12 @@ async fn mend(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<u64, S
         for session in [worker, agent] {
             session.rows(&format!("SET lock_timeout = {timeout}")).await?;
         }
-        let (ran, stall) = look::of_index(agent, worker, object, sql).await;
+        let (result, stall) = lock_monitor::run_index_statement(agent, worker, object, sql).await;
         longest = longest.max(stall);
-        match ran {
-            Err(error) if patient && error.code.as_deref() == Some(LOCK_NOT_AVAILABLE) => return Err(error),
-            Err(error) if trouble(error.code.as_deref()) == Trouble::Locked && number + 1 < TRIES => {
-                tokio::time::sleep(Duration::from_millis(pause_ms(number, 500))).await;
+        match result {
+            Err(error) if non_blocking && error.code.as_deref() == Some(LOCK_NOT_AVAILABLE) => return Err(error),
+            Err(error) if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::LockUnavailable && number + 1 < MAX_LOCK_ATTEMPTS => {
+                tokio::time::sleep(Duration::from_millis(retry_delay_ms(number, 500))).await;
             }
             Err(error) => return Err(error),
             Ok(_) => break,

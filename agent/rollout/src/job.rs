@@ -1,117 +1,117 @@
 //! The context of one move: database sessions, Raft proposals and cancellation checks.
 
 use super::Rollouts;
-use super::live::Live;
+use super::step_status::StepStatus;
 use super::sql::Db;
 use agent_core::cluster::{
-    Command, ProcedureKind, Rollout, RolloutAct, RolloutPhase, RolloutStep, StepReport, WorkUnit,
+    Command, ProcedureKind, Rollout, RolloutCommand, RolloutPhase, RolloutStep, StepReport, WorkUnit,
 };
 use agent_core::ids::Epoch;
-use agent_core::rollout::{Trouble, trouble};
+use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::wall_time::stamp;
 use agent_ports::{ProposeError, SchemaServer, SqlError, SqlRole};
 use std::sync::Arc;
 use std::time::Duration;
 
-const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the sessions of an earlier attempt to terminate.
-const LEFT_OVER_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason why a move did not complete.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Stop {
+pub(super) enum StepFailure {
     /// The server rejected the step. An operator must intervene.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// Other sessions blocked the step for its whole lock budget. It can be retried unchanged.
     #[error("{0}")]
-    InTheWay(String),
+    Blocked(String),
     /// The outcome is unknown, or this node is no longer the executor. The state must be checked again.
     #[error("{0}")]
-    Unclear(String),
+    Indeterminate(String),
     /// An operator paused or aborted the rollout.
     #[error("paused or aborted by an operator")]
-    Ordered,
+    Canceled,
 }
 
-impl From<SqlError> for Stop {
-    fn from(error: SqlError) -> Stop {
-        match trouble(error.code.as_deref()) {
-            Trouble::Refused => Stop::Refused(error.message),
-            Trouble::Locked | Trouble::Lost => Stop::Unclear(error.message),
+impl From<SqlError> for StepFailure {
+    fn from(error: SqlError) -> StepFailure {
+        match classify_sqlstate(error.code.as_deref()) {
+            SqlErrorClass::Permanent => StepFailure::Rejected(error.message),
+            SqlErrorClass::LockUnavailable | SqlErrorClass::ConnectionLost => StepFailure::Indeterminate(error.message),
         }
     }
 }
 
-impl From<ProposeError> for Stop {
-    fn from(error: ProposeError) -> Stop {
-        Stop::Unclear(error.to_string())
+impl From<ProposeError> for StepFailure {
+    fn from(error: ProposeError) -> StepFailure {
+        StepFailure::Indeterminate(error.to_string())
     }
 }
 
 /// One move of one rollout in one epoch.
 pub(super) struct Job {
-    pub room: Arc<Rollouts>,
+    pub service: Arc<Rollouts>,
     pub server: Arc<dyn SchemaServer>,
     pub rollout: Rollout,
     pub epoch: Epoch,
 }
 
 impl Job {
-    pub fn step(&self, number: u32) -> Result<&RolloutStep, Stop> {
+    pub fn step(&self, number: u32) -> Result<&RolloutStep, StepFailure> {
         let step = self.rollout.plan.steps.get(number as usize);
-        step.ok_or_else(|| Stop::Unclear(format!("step {number} does not exist")))
+        step.ok_or_else(|| StepFailure::Indeterminate(format!("step {number} does not exist")))
     }
 
     /// Fails unless the rollout is running and this node is still its executor.
-    pub fn go_on(&self) -> Result<(), Stop> {
-        self.still_ours()?;
-        let state = self.room.consensus.state();
+    pub fn ensure_running(&self) -> Result<(), StepFailure> {
+        self.ensure_still_primary()?;
+        let state = self.service.consensus.state();
         match state.rollouts.current.as_ref().map(|rollout| rollout.phase) {
             Some(RolloutPhase::Running) => Ok(()),
-            Some(_) => Err(Stop::Ordered),
-            None => Err(Stop::Unclear("the rollout no longer exists".to_owned())),
+            Some(_) => Err(StepFailure::Canceled),
+            None => Err(StepFailure::Indeterminate("the rollout no longer exists".to_owned())),
         }
     }
 
     /// Fails if the running statement must be canceled. A pause lets the statement finish.
-    pub fn break_off(&self) -> Result<(), Stop> {
-        match self.go_on() {
-            Err(Stop::Ordered) => {
-                let state = self.room.consensus.state();
+    pub fn ensure_not_aborted(&self) -> Result<(), StepFailure> {
+        match self.ensure_running() {
+            Err(StepFailure::Canceled) => {
+                let state = self.service.consensus.state();
                 let paused = state
                     .rollouts
                     .current
                     .as_ref()
                     .is_some_and(|rollout| rollout.phase == RolloutPhase::Paused);
-                if paused { Ok(()) } else { Err(Stop::Ordered) }
+                if paused { Ok(()) } else { Err(StepFailure::Canceled) }
             }
             other => other,
         }
     }
 
     /// Fails unless this rollout is still current and this node still accepts writes in the same epoch.
-    pub fn still_ours(&self) -> Result<(), Stop> {
-        let state = self.room.consensus.state();
+    pub fn ensure_still_primary(&self) -> Result<(), StepFailure> {
+        let state = self.service.consensus.state();
         let same = state
             .rollouts
             .current
             .as_ref()
             .is_some_and(|rollout| rollout.id == self.rollout.id);
-        if !same || state.epoch != self.epoch || (self.room.writable)() != Some(self.epoch) {
-            return Err(Stop::Unclear(
+        if !same || state.epoch != self.epoch || (self.service.writable_epoch)() != Some(self.epoch) {
+            return Err(StepFailure::Indeterminate(
                 "this node is no longer the writable primary of this epoch".to_owned(),
             ));
         }
         Ok(())
     }
 
-    pub fn tell(&self, change: impl FnOnce(&mut Live)) {
-        self.room.live.send_modify(change);
-        let live = self.room.live.borrow();
+    pub fn update_status(&self, change: impl FnOnce(&mut StepStatus)) {
+        self.service.step_status.send_modify(change);
+        let live = self.service.step_status.borrow();
         if live.rows_total > 0 {
-            self.room.meters.update(
+            self.service.meters.update(
                 ProcedureKind::Rollout,
                 WorkUnit::Rows,
                 live.rows,
@@ -120,19 +120,19 @@ impl Job {
         }
     }
 
-    pub async fn propose(&self, act: RolloutAct) -> Result<(), Stop> {
+    pub async fn propose(&self, rollout_command: RolloutCommand) -> Result<(), StepFailure> {
         let command = Command::Rollout {
             request: None,
-            act: Box::new(act),
+            act: Box::new(rollout_command),
             at: stamp(),
         };
-        self.room.consensus.propose(command, PROPOSE_WITHIN).await?;
+        self.service.consensus.propose(command, PROPOSE_TIMEOUT).await?;
         Ok(())
     }
 
-    pub async fn done(&self, step: u32, report: StepReport) -> Result<(), Stop> {
+    pub async fn record_done(&self, step: u32, report: StepReport) -> Result<(), StepFailure> {
         agent_ports::failpoint::reach("rollout-step-executed");
-        self.propose(RolloutAct::Done {
+        self.propose(RolloutCommand::Done {
             id: self.rollout.id.clone(),
             step,
             epoch: self.epoch,
@@ -144,7 +144,7 @@ impl Job {
     }
 
     /// Opens a session as the agent's role, which can see all objects and sessions.
-    pub async fn agent(&self) -> Result<Db, Stop> {
+    pub async fn agent_session(&self) -> Result<Db, StepFailure> {
         let database = &self.rollout.plan.database;
         Ok(Db::open(
             self.server.as_ref(),
@@ -156,7 +156,7 @@ impl Job {
     }
 
     /// Opens a session as the rollout role and applies the step's settings.
-    pub async fn worker(&self, step: &RolloutStep) -> Result<Db, Stop> {
+    pub async fn worker_session(&self, step: &RolloutStep) -> Result<Db, StepFailure> {
         // A commit keeps its locks while it waits for standbys. This session therefore commits locally, and
         // `ledger::confirm` waits instead.
         let settings = ["synchronous_commit=local", "client_min_messages=warning"];
@@ -170,19 +170,19 @@ impl Job {
 
     /// Terminates the sessions of earlier attempts. They can outlive a crashed agent, and their statements could take
     /// effect later.
-    pub async fn alone(&self, agent: &Db) -> Result<(), Stop> {
-        let left_over = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+    pub async fn terminate_stale_sessions(&self, agent: &Db) -> Result<(), StepFailure> {
+        let terminate_sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
              WHERE application_name = 'pgctl-rollout' AND pid <> pg_backend_pid()";
-        let begun = std::time::Instant::now();
-        while !agent.rows(left_over).await?.is_empty() {
-            if begun.elapsed() > LEFT_OVER_WITHIN {
-                return Err(Stop::Unclear(
+        let started = std::time::Instant::now();
+        while !agent.rows(terminate_sql).await?.is_empty() {
+            if started.elapsed() > TERMINATE_TIMEOUT {
+                return Err(StepFailure::Indeterminate(
                     "a session from an earlier attempt has not terminated; check pg_stat_activity for application_name \
                      \"pgctl-rollout\""
                         .to_owned(),
                 ));
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

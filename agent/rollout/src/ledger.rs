@@ -4,7 +4,7 @@
 //! has the effect too. A separate commit confirms that both have reached the synchronous set, because a commit keeps
 //! its locks while it waits for standbys.
 
-use super::job::{Job, Stop};
+use super::job::{Job, StepFailure};
 use super::sql::{Db, field, literal, name};
 use agent_core::ids::Epoch;
 
@@ -22,7 +22,7 @@ const NEEDS_VIEWS: &str = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubal
     AND to_regclass('pgctl.rollout_steps') IS NULL AND to_regclass('pgctl.versions') IS NULL";
 /// If a less privileged role owned the schema or a table, it could add triggers that would run with the agent's
 /// privileges.
-const SAFE: &str = "SELECT coalesce(bool_and(r.rolsuper), false) FROM (\
+const OWNED_BY_SUPERUSER: &str = "SELECT coalesce(bool_and(r.rolsuper), false) FROM (\
     SELECT nspowner AS owner FROM pg_namespace WHERE nspname = 'pgctl' UNION ALL \
     SELECT relowner FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE n.nspname = 'pgctl' AND relname IN ('rollout_steps', 'versions')) o JOIN pg_roles r ON r.oid = o.owner";
@@ -40,7 +40,7 @@ pub(super) struct Entry {
 }
 
 /// Creates the ledger if necessary and grants `role` access to it.
-pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), Stop> {
+pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), StepFailure> {
     let role_text = literal(role);
     let usable = format!(
         "SELECT coalesce(has_schema_privilege({role_text}, to_regnamespace('pgctl')::oid, 'USAGE') AND \
@@ -48,18 +48,18 @@ pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), Stop> {
          has_table_privilege({role_text}, to_regclass('pgctl.versions')::oid, 'INSERT'), false)"
     );
     if !agent
-        .truth("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL AND to_regclass('pgctl.versions') IS NOT NULL")
+        .query_bool("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL AND to_regclass('pgctl.versions') IS NOT NULL")
         .await?
     {
-        let views = agent.truth(NEEDS_VIEWS).await?;
+        let views = agent.query_bool(NEEDS_VIEWS).await?;
         agent.rows(if views { CREATE_VIEWS } else { CREATE }).await?;
     }
-    if !agent.truth(SAFE).await? {
-        return Err(Stop::Refused(
+    if !agent.query_bool(OWNED_BY_SUPERUSER).await? {
+        return Err(StepFailure::Rejected(
             "schema \"pgctl\" or one of its tables is not owned by a superuser; rename the schema".to_owned(),
         ));
     }
-    if !agent.truth(&usable).await? {
+    if !agent.query_bool(&usable).await? {
         let role = name(role);
         let grants = format!(
             "GRANT USAGE ON SCHEMA pgctl TO {role}; \
@@ -71,10 +71,10 @@ pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), Stop> {
 }
 
 /// Reads a step's row.
-pub(super) async fn entry(db: &Db, job: &Job, step: u32) -> Result<Option<Entry>, Stop> {
+pub(super) async fn entry(db: &Db, job: &Job, step: u32) -> Result<Option<Entry>, StepFailure> {
     let sql = format!(
         "SELECT complete, position, bound, rows FROM pgctl.rollout_steps WHERE {}",
-        this(job, step)
+        row_condition(job, step)
     );
     let rows = db.rows(&sql).await?;
     Ok(rows.first().map(|row| Entry {
@@ -86,24 +86,24 @@ pub(super) async fn entry(db: &Db, job: &Job, step: u32) -> Result<Option<Entry>
 }
 
 /// Returns whether the step may have had any effect. A backfill counts only after its first batch.
-pub(super) async fn begun(agent: &Db, job: &Job, step: u32) -> Result<bool, Stop> {
+pub(super) async fn may_have_effect(agent: &Db, job: &Job, step: u32) -> Result<bool, StepFailure> {
     if !agent
-        .truth("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL")
+        .query_bool("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL")
         .await?
     {
         return Ok(false);
     }
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pgctl.rollout_steps WHERE {} AND (complete OR bound IS NULL OR rows > 0))",
-        this(job, step)
+        row_condition(job, step)
     );
-    Ok(agent.truth(&sql).await?)
+    Ok(agent.query_bool(&sql).await?)
 }
 
 /// Counts the consecutive completed steps, starting from the first.
-pub(super) async fn kept(agent: &Db, job: &Job) -> Result<u32, Stop> {
+pub(super) async fn completed(agent: &Db, job: &Job) -> Result<u32, StepFailure> {
     if !agent
-        .truth("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL")
+        .query_bool("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL")
         .await?
     {
         return Ok(0);
@@ -114,52 +114,52 @@ pub(super) async fn kept(agent: &Db, job: &Job) -> Result<u32, Stop> {
     );
     let rows = agent.rows(&sql).await?;
     let found = rows.iter().map(|row| field(row, 0).parse::<u32>());
-    let kept = found
+    let completed = found
         .enumerate()
-        .take_while(|(at, step)| step.as_ref().ok() == u32::try_from(*at).ok().as_ref());
-    Ok(u32::try_from(kept.count()).unwrap_or(u32::MAX))
+        .take_while(|(index, step)| step.as_ref().ok() == u32::try_from(*index).ok().as_ref());
+    Ok(u32::try_from(completed.count()).unwrap_or(u32::MAX))
 }
 
 /// Returns the statement that marks a step as complete.
-pub(super) fn mark(job: &Job, step: u32) -> String {
-    write(job, step, job.epoch, true)
+pub(super) fn mark_complete_sql(job: &Job, step: u32) -> String {
+    upsert_sql(job, step, job.epoch, true)
 }
 
 /// Returns the statement that records that the step's object already existed, so that an undo keeps it.
-pub(super) fn mark_found(job: &Job, step: u32) -> String {
+pub(super) fn mark_preexisting_sql(job: &Job, step: u32) -> String {
     format!(
         "INSERT INTO pgctl.rollout_steps (rollout, step, epoch, complete, position) SELECT {}, {step}, {}, true, '{{}}' \
          WHERE NOT EXISTS (SELECT FROM pgctl.rollout_steps WHERE {})",
         literal(&job.rollout.id.0),
         job.epoch,
-        this(job, step)
+        row_condition(job, step)
     )
 }
 
 /// Returns the statement that marks a step as started.
-pub(super) fn begin(job: &Job, step: u32) -> String {
-    write(job, step, job.epoch, false)
+pub(super) fn mark_started_sql(job: &Job, step: u32) -> String {
+    upsert_sql(job, step, job.epoch, false)
 }
 
-/// Views do not support `ON CONFLICT`. Only one session writes a step (`Job::alone`).
-fn write(job: &Job, step: u32, epoch: Epoch, complete: bool) -> String {
+/// Views do not support `ON CONFLICT`. Only one session writes a step (`Job::terminate_stale_sessions`).
+fn upsert_sql(job: &Job, step: u32, epoch: Epoch, complete: bool) -> String {
     format!(
         "WITH changed AS (UPDATE pgctl.rollout_steps SET epoch = {epoch}, complete = {complete}, \
          at = pg_catalog.clock_timestamp() WHERE {} RETURNING 1) \
          INSERT INTO pgctl.rollout_steps (rollout, step, epoch, complete) SELECT {}, {step}, {epoch}, {complete} \
          WHERE NOT EXISTS (SELECT FROM changed)",
-        this(job, step),
+        row_condition(job, step),
         literal(&job.rollout.id.0)
     )
 }
 
 /// Returns the statement that deletes a step's row.
-pub(super) fn forget(job: &Job, step: u32) -> String {
-    format!("DELETE FROM pgctl.rollout_steps WHERE {}", this(job, step))
+pub(super) fn delete_sql(job: &Job, step: u32) -> String {
+    format!("DELETE FROM pgctl.rollout_steps WHERE {}", row_condition(job, step))
 }
 
 /// Returns the `WHERE` condition that selects a step's row.
-pub(super) fn this(job: &Job, step: u32) -> String {
+pub(super) fn row_condition(job: &Job, step: u32) -> String {
     format!("rollout = {} AND step = {step}", literal(&job.rollout.id.0))
 }
 
@@ -167,14 +167,14 @@ pub(super) fn this(job: &Job, step: u32) -> String {
 ///
 /// This uses a separate commit that holds no lock that other sessions need. A canceled wait only produces a warning,
 /// which is treated as an unknown outcome.
-pub(super) async fn confirm(agent: &mut Db, job: &Job, step: u32) -> Result<(), Stop> {
+pub(super) async fn confirm(agent: &mut Db, job: &Job, step: u32) -> Result<(), StepFailure> {
     let touch = format!(
         "UPDATE pgctl.rollout_steps SET at = clock_timestamp() WHERE {} RETURNING 1",
-        this(job, step)
+        row_condition(job, step)
     );
     agent.take_notices();
     if agent.run(&touch).await?.is_empty() {
-        return Err(Stop::Unclear(
+        return Err(StepFailure::Indeterminate(
             "the step's row is missing from pgctl.rollout_steps".to_owned(),
         ));
     }
@@ -186,7 +186,7 @@ pub(super) async fn confirm(agent: &mut Db, job: &Job, step: u32) -> Result<(), 
     if warnings.is_empty() {
         Ok(())
     } else {
-        Err(Stop::Unclear(format!(
+        Err(StepFailure::Indeterminate(format!(
             "the commit was not acknowledged by the synchronous standbys: {}",
             warnings.join("; ")
         )))

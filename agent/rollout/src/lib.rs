@@ -38,11 +38,11 @@ mod fingerprint;
 mod janitor;
 mod job;
 mod ledger;
-mod live;
-mod look;
-mod pressure;
-mod probe;
-mod queue;
+mod step_status;
+mod lock_monitor;
+mod load;
+mod step_state;
+mod lock_queue;
 mod schema;
 mod service;
 mod sql;
@@ -55,7 +55,7 @@ pub use service::RolloutService;
 use agent_core::ids::Epoch;
 use agent_ports::{Consensus, SchemaServer};
 use agent_runner::Meters;
-use live::Live;
+use step_status::StepStatus;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -65,11 +65,11 @@ pub struct Rollouts {
     /// `None` on a witness.
     server: Option<Arc<dyn SchemaServer>>,
     /// Returns the epoch in which this node's server currently accepts writes, if any.
-    writable: Box<dyn Fn() -> Option<Epoch> + Send + Sync>,
-    live: watch::Sender<Live>,
+    writable_epoch: Box<dyn Fn() -> Option<Epoch> + Send + Sync>,
+    step_status: watch::Sender<StepStatus>,
     meters: Meters,
     /// Ensures that only one temporary server runs at a time.
-    scratch: tokio::sync::Mutex<()>,
+    temp_server_lock: tokio::sync::Mutex<()>,
 }
 
 impl Rollouts {
@@ -78,16 +78,16 @@ impl Rollouts {
     pub fn new(
         consensus: Arc<dyn Consensus>,
         server: Option<Arc<dyn SchemaServer>>,
-        writable: impl Fn() -> Option<Epoch> + Send + Sync + 'static,
+        writable_epoch: impl Fn() -> Option<Epoch> + Send + Sync + 'static,
         meters: Meters,
     ) -> Arc<Rollouts> {
         Arc::new(Rollouts {
             consensus,
             server,
-            writable: Box::new(writable),
-            live: watch::channel(Live::default()).0,
+            writable_epoch: Box::new(writable_epoch),
+            step_status: watch::channel(StepStatus::default()).0,
             meters,
-            scratch: tokio::sync::Mutex::new(()),
+            temp_server_lock: tokio::sync::Mutex::new(()),
         })
     }
 }

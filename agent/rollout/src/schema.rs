@@ -5,10 +5,10 @@ use agent_ports::{SchemaServer, SqlError, SqlRole};
 use proto::rollout as wire;
 
 /// The maximum number of tables to report, largest first.
-const TABLES: u32 = 2_000;
+const MAX_TABLES: u32 = 2_000;
 
 /// Returns the schema and table sizes of a database on this node's server.
-pub(super) async fn of(
+pub(super) async fn collect(
     server: &dyn SchemaServer,
     database: &str,
     node: String,
@@ -20,7 +20,7 @@ pub(super) async fn of(
          EXISTS (SELECT FROM pg_stat_progress_vacuum v JOIN pg_stat_activity a ON a.pid = v.pid WHERE v.relid = c.oid \
          AND v.datname = current_database() AND a.query LIKE '%to prevent wraparound%') \
          FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'm', 'p') \
-         AND n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'pgctl') ORDER BY 2 DESC LIMIT {TABLES}"
+         AND n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'pgctl') ORDER BY 2 DESC LIMIT {MAX_TABLES}"
     );
     let tables = agent.rows(&sql).await?.into_iter().map(|row| wire::TableFacts {
         table: field(&row, 0).to_owned(),
@@ -30,7 +30,7 @@ pub(super) async fn of(
         wraparound_vacuum: field(&row, 4) == "t",
     });
     let standby_delay = agent
-        .text("SELECT current_setting('max_standby_streaming_delay')")
+        .query_text("SELECT current_setting('max_standby_streaming_delay')")
         .await?
         .unwrap_or_default();
     let dump = server

@@ -2,9 +2,9 @@
 
 use super::sql::Db;
 use super::{convert, janitor, schema, trace, versions};
-use agent_core::cluster::{Command, Rejected, RolloutAct, RolloutPhase, RolloutStep, Rollouts};
+use agent_core::cluster::{Command, Rejected, RolloutCommand, RolloutPhase, RolloutStep, Rollouts};
 use agent_core::ids::RequestId;
-use agent_ports::refusal::{refuse, request_id};
+use agent_ports::grpc_error::{refuse, request_id};
 use agent_ports::wall_time::stamp;
 use agent_ports::{ProposeError, SchemaServer, SqlError, SqlRole};
 use proto::rollout as wire;
@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Request, Response, Status};
 
-const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a reply waits for this node to apply the command that it has just committed.
-const SEEN_WITHIN: Duration = Duration::from_secs(5);
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves rollout requests on any node.
 pub struct RolloutService {
@@ -29,7 +29,7 @@ impl RolloutService {
         RolloutServer::new(RolloutService { rollouts })
     }
 
-    fn server_here(&self) -> Result<&Arc<dyn SchemaServer>, Status> {
+    fn local_server(&self) -> Result<&Arc<dyn SchemaServer>, Status> {
         self.rollouts.server.as_ref().ok_or_else(|| {
             // `Unavailable` makes the client try another agent.
             refuse(
@@ -46,8 +46,8 @@ impl RolloutService {
         state.name_of(self.rollouts.consensus.node_id())
     }
 
-    fn permitted(&self) -> Result<(), Status> {
-        if self.server_here()?.rollout_role().is_some() {
+    fn require_rollout_role(&self) -> Result<(), Status> {
+        if self.local_server()?.rollout_role().is_some() {
             return Ok(());
         }
         Err(refuse(
@@ -61,36 +61,36 @@ impl RolloutService {
         ))
     }
 
-    async fn propose(&self, request: Option<RequestId>, act: RolloutAct) -> Result<(), Status> {
+    async fn propose(&self, request: Option<RequestId>, rollout_command: RolloutCommand) -> Result<(), Status> {
         let command = Command::Rollout {
             request,
-            act: Box::new(act),
+            act: Box::new(rollout_command),
             at: stamp(),
         };
-        let answer = self.rollouts.consensus.propose(command, PROPOSE_WITHIN).await;
-        answer.map(drop).map_err(of_propose)
+        let result = self.rollouts.consensus.propose(command, PROPOSE_TIMEOUT).await;
+        result.map(drop).map_err(propose_error_status)
     }
 
     /// Waits until this node has applied a command that was just committed. A follower lags briefly and would otherwise
     /// report the previous state.
-    async fn seen_here(&self, there: impl Fn(&Rollouts) -> bool) {
+    async fn wait_until_applied(&self, is_applied: impl Fn(&Rollouts) -> bool) {
         let mut states = self.rollouts.consensus.watch();
-        let seen = states.wait_for(|state| there(&state.rollouts));
+        let seen = states.wait_for(|state| is_applied(&state.rollouts));
         // After the timeout, reply with the current local state.
-        let _ = tokio::time::timeout(SEEN_WITHIN, seen).await;
+        let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, seen).await;
     }
 
     fn status(&self) -> wire::Status {
         let state = self.rollouts.consensus.state();
         let rollout = state.rollouts.current.as_ref();
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
-        let here = state.holder == Some(self.rollouts.consensus.node_id());
+        let is_executor = state.holder == Some(self.rollouts.consensus.node_id());
         wire::Status {
             rollout: rollout.map(convert::rollout),
             executor: holder.map(|member| member.peer.clone()).unwrap_or_default(),
             live: rollout
-                .filter(|_| here)
-                .and_then(|rollout| convert::live(rollout, &self.rollouts.live.borrow())),
+                .filter(|_| is_executor)
+                .and_then(|rollout| convert::live(rollout, &self.rollouts.step_status.borrow())),
         }
     }
 }
@@ -102,11 +102,11 @@ impl Wire for RolloutService {
         request: Request<wire::SchemaRequest>,
     ) -> Result<Response<wire::SchemaReply>, Status> {
         let database = request.into_inner().database;
-        let server = self.server_here()?;
+        let server = self.local_server()?;
         // Table and column names are revealed only if schema changes are enabled.
-        self.permitted()?;
-        let reply = schema::of(server.as_ref(), &database, self.node_name()).await;
-        reply.map(Response::new).map_err(of_sql)
+        self.require_rollout_role()?;
+        let reply = schema::collect(server.as_ref(), &database, self.node_name()).await;
+        reply.map(Response::new).map_err(sql_error_status)
     }
 
     async fn trace(
@@ -114,12 +114,12 @@ impl Wire for RolloutService {
         request: Request<wire::TraceRequest>,
     ) -> Result<Response<wire::TraceReply>, Status> {
         let wire::TraceRequest { database, steps } = request.into_inner();
-        let server = self.server_here()?;
-        self.permitted()?;
+        let server = self.local_server()?;
+        self.require_rollout_role()?;
         let steps: Result<Vec<RolloutStep>, String> = steps.into_iter().map(convert::step).collect();
         let steps = steps.map_err(|why| refuse(Code::InvalidArgument, "bad-rollout", why, ""))?;
-        let _one_at_a_time = self.rollouts.scratch.lock().await;
-        let traced = trace::of(server.as_ref(), &database, &steps)
+        let _one_at_a_time = self.rollouts.temp_server_lock.lock().await;
+        let traced = trace::trace_steps(server.as_ref(), &database, &steps)
             .await
             .map_err(|why| {
                 refuse(
@@ -139,16 +139,16 @@ impl Wire for RolloutService {
     async fn start(&self, request: Request<wire::StartRequest>) -> Result<Response<wire::Status>, Status> {
         let wire::StartRequest { request, plan } = request.into_inner();
         let request = request_id(request)?;
-        self.permitted()?;
+        self.require_rollout_role()?;
         let plan = convert::plan(plan.unwrap_or_default())
             .map_err(|why| refuse(Code::InvalidArgument, "bad-rollout", why, ""))?;
-        self.propose(Some(request.clone()), RolloutAct::Start { plan })
+        self.propose(Some(request.clone()), RolloutCommand::Start { plan })
             .await?;
-        let begun = |rollouts: &Rollouts| {
+        let has_started = |rollouts: &Rollouts| {
             rollouts.current.as_ref().is_some_and(|it| it.id == request)
                 || rollouts.past.iter().any(|it| it.id == request)
         };
-        self.seen_here(begun).await;
+        self.wait_until_applied(has_started).await;
         Ok(Response::new(self.status()))
     }
 
@@ -177,16 +177,16 @@ impl Wire for RolloutService {
                 "Start a rollout with `pgctl ddl apply`.",
             ));
         };
-        let act = match order.as_str() {
-            "pause" => RolloutAct::Pause { id: id.clone() },
-            "resume" => RolloutAct::Resume { id: id.clone() },
-            "abort" => RolloutAct::Abort { id: id.clone(), undo },
+        let rollout_command = match order.as_str() {
+            "pause" => RolloutCommand::Pause { id: id.clone() },
+            "resume" => RolloutCommand::Resume { id: id.clone() },
+            "abort" => RolloutCommand::Abort { id: id.clone(), undo },
             other => {
                 let message = format!("unrecognized action {other:?}: expected pause, resume or abort");
                 return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
             }
         };
-        let ordered = |rollouts: &Rollouts| {
+        let is_applied = |rollouts: &Rollouts| {
             let now = rollouts.current.as_ref().map(|it| (it.id == id, it.phase));
             !matches!(
                 (order.as_str(), now),
@@ -197,8 +197,8 @@ impl Wire for RolloutService {
                     )
             )
         };
-        self.propose(Some(request), act).await?;
-        self.seen_here(ordered).await;
+        self.propose(Some(request), rollout_command).await?;
+        self.wait_until_applied(is_applied).await;
         Ok(Response::new(self.status()))
     }
 
@@ -217,10 +217,10 @@ impl Wire for RolloutService {
         request: Request<wire::VersionsRequest>,
     ) -> Result<Response<wire::VersionsReply>, Status> {
         let wire::VersionsRequest { database, tables } = request.into_inner();
-        let server = self.server_here()?.as_ref();
-        self.permitted()?;
-        let reply = versions::of(server, &database, &tables, self.node_name()).await;
-        reply.map(Response::new).map_err(of_sql)
+        let server = self.local_server()?.as_ref();
+        self.require_rollout_role()?;
+        let reply = versions::collect(server, &database, &tables, self.node_name()).await;
+        reply.map(Response::new).map_err(sql_error_status)
     }
 
     async fn janitor(
@@ -228,19 +228,19 @@ impl Wire for RolloutService {
         request: Request<wire::JanitorRequest>,
     ) -> Result<Response<wire::JanitorReply>, Status> {
         let wire::JanitorRequest { database, repair } = request.into_inner();
-        let server = self.server_here()?.as_ref();
-        self.permitted()?;
+        let server = self.local_server()?.as_ref();
+        self.require_rollout_role()?;
         let agent = Db::open(server, &database, SqlRole::Agent, &[])
             .await
-            .map_err(of_sql)?;
-        let mut leftovers = janitor::look(&agent).await.map_err(of_sql)?;
+            .map_err(sql_error_status)?;
+        let mut leftovers = janitor::find_leftovers(&agent).await.map_err(sql_error_status)?;
         if repair {
-            self.may_repair()?;
+            self.ensure_repair_allowed()?;
             let worker = Db::open(server, &database, SqlRole::Rollout, &["synchronous_commit=local"]).await;
-            let worker = worker.map_err(of_sql)?;
+            let worker = worker.map_err(sql_error_status)?;
             janitor::repair(&worker, &agent, &mut leftovers)
                 .await
-                .map_err(of_sql)?;
+                .map_err(sql_error_status)?;
         }
         Ok(Response::new(wire::JanitorReply {
             node: self.node_name(),
@@ -250,9 +250,9 @@ impl Wire for RolloutService {
 }
 
 impl RolloutService {
-    fn may_repair(&self) -> Result<(), Status> {
+    fn ensure_repair_allowed(&self) -> Result<(), Status> {
         let state = self.rollouts.consensus.state();
-        if (self.rollouts.writable)() != Some(state.epoch) {
+        if (self.rollouts.writable_epoch)() != Some(state.epoch) {
             return Err(refuse(
                 Code::Unavailable,
                 "not-the-primary",
@@ -264,7 +264,7 @@ impl RolloutService {
             .rollouts
             .current
             .as_ref()
-            .filter(|rollout| !rollout.phase.ended());
+            .filter(|rollout| !rollout.phase.has_ended());
         match busy {
             Some(rollout) => Err(refuse(
                 Code::FailedPrecondition,
@@ -281,7 +281,7 @@ impl RolloutService {
     }
 }
 
-fn of_sql(error: SqlError) -> Status {
+fn sql_error_status(error: SqlError) -> Status {
     match error.code.as_deref() {
         Some("3D000") => refuse(
             Code::FailedPrecondition,
@@ -304,7 +304,7 @@ fn of_sql(error: SqlError) -> Status {
     }
 }
 
-fn of_propose(error: ProposeError) -> Status {
+fn propose_error_status(error: ProposeError) -> Status {
     match error {
         ProposeError::Rejected(Rejected::Conflict { id, message }) => refuse(
             Code::FailedPrecondition,

@@ -5,62 +5,62 @@
 
 use super::sql::{Db, field, literal, name};
 use agent_core::cluster::{RolloutStep, StepClass};
-use agent_core::rollout::strength;
-use agent_core::units::Span;
+use agent_core::rollout::lock_strength;
+use agent_core::units::HumanDuration;
 use agent_ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
 use proto::rollout as wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// No statement should take this long on an empty schema.
-const STEP_WITHIN: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The load timeout per MiB of the schema dump. No other session can hold a lock on the temporary server.
-const LOAD_WITHIN: Duration = Duration::from_secs(120);
+const LOAD_TIMEOUT_PER_MIB: Duration = Duration::from_secs(120);
 
 /// Traces the steps in order. Each step sees the effects of the previous ones.
-pub(super) async fn of(
+pub(super) async fn trace_steps(
     server: &dyn SchemaServer,
     database: &str,
     steps: &[RolloutStep],
 ) -> Result<Vec<wire::Traced>, String> {
     let dump = server.dump(database).await?;
-    let said = |error: SqlError| error.message;
+    let error_message = |error: SqlError| error.message;
     let role = server.rollout_role().unwrap_or_default();
-    let rights = rights(server, database, role).await.map_err(said)?;
-    let scratch = server.scratch().await?;
-    let loader = scratch
+    let privileges = read_privileges(server, database, role).await.map_err(error_message)?;
+    let temp_server = server.scratch().await?;
+    let loader = temp_server
         .open(SqlRole::Agent, &["check_function_bodies=off"])
         .await
-        .map_err(said)?;
-    load(loader.as_ref(), &dump, &rights.memberships).await?;
-    grant(loader.as_ref(), role, &rights).await.map_err(said)?;
+        .map_err(error_message)?;
+    load(loader.as_ref(), &dump, &privileges.memberships).await?;
+    grant(loader.as_ref(), role, &privileges).await.map_err(error_message)?;
     // Use the rollout role, so that the script has the same privileges as in the cluster.
-    let mut session = scratch
+    let mut session = temp_server
         .open(
             SqlRole::Rollout,
             &["client_min_messages=debug1", "check_function_bodies=off"],
         )
         .await
-        .map_err(said)?;
+        .map_err(error_message)?;
     let mut traced = Vec::new();
     for step in steps {
-        traced.push(one(session.as_mut(), step).await);
+        traced.push(trace_step(session.as_mut(), step).await);
     }
     Ok(traced)
 }
 
 /// The rollout role's privileges in the cluster.
-struct Rights {
+struct RolePrivileges {
     superuser: bool,
     /// The roles that the rollout role is a member of.
     memberships: Vec<String>,
 }
 
-async fn rights(server: &dyn SchemaServer, database: &str, role: &str) -> Result<Rights, SqlError> {
+async fn read_privileges(server: &dyn SchemaServer, database: &str, role: &str) -> Result<RolePrivileges, SqlError> {
     let agent = Db::open(server, database, SqlRole::Agent, &[]).await?;
     let role = literal(role);
     let superuser = agent
-        .truth(&format!("SELECT rolsuper FROM pg_roles WHERE rolname = {role}"))
+        .query_bool(&format!("SELECT rolsuper FROM pg_roles WHERE rolname = {role}"))
         .await?;
     let sql = format!(
         "SELECT r.rolname FROM pg_roles r JOIN pg_roles own ON own.rolname = {role} \
@@ -68,28 +68,28 @@ async fn rights(server: &dyn SchemaServer, database: &str, role: &str) -> Result
          AND r.rolname <> 'pg_database_owner'"
     );
     let memberships = agent.rows(&sql).await?;
-    Ok(Rights {
+    Ok(RolePrivileges {
         superuser,
         memberships: memberships.iter().map(|row| field(row, 0).to_owned()).collect(),
     })
 }
 
-async fn grant(session: &dyn SqlSession, role: &str, rights: &Rights) -> Result<(), SqlError> {
+async fn grant(session: &dyn SqlSession, role: &str, privileges: &RolePrivileges) -> Result<(), SqlError> {
     let quoted = name(role);
     let mut script = format!(
         "{} ALTER ROLE {quoted} LOGIN; ALTER DATABASE postgres OWNER TO {quoted};",
-        make_role(role)
+        create_role_sql(role)
     );
-    if rights.superuser {
+    if privileges.superuser {
         script.push_str(&format!(" ALTER ROLE {quoted} SUPERUSER;"));
     }
-    for membership in &rights.memberships {
+    for membership in &privileges.memberships {
         script.push_str(&format!(" GRANT {} TO {quoted};", name(membership)));
     }
     session.rows(&script).await.map(drop)
 }
 
-fn make_role(role: &str) -> String {
+fn create_role_sql(role: &str) -> String {
     pg_quote::do_block(&format!(
         "BEGIN IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = {0}) THEN \
          EXECUTE format('CREATE ROLE %I', {0}); END IF; END",
@@ -101,7 +101,7 @@ fn make_role(role: &str) -> String {
 async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> Result<(), String> {
     let mut script = String::new();
     for role in roles(dump).iter().chain(memberships) {
-        script.push_str(&make_role(role));
+        script.push_str(&create_role_sql(role));
     }
     // Newer versions of `pg_dump` wrap their output in psql meta-commands.
     for line in dump
@@ -111,10 +111,10 @@ async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> R
         script.push_str(line);
         script.push('\n');
     }
-    let timeout = LOAD_WITHIN * u32::try_from(1 + (script.len() >> 20)).unwrap_or(u32::MAX);
+    let timeout = LOAD_TIMEOUT_PER_MIB * u32::try_from(1 + (script.len() >> 20)).unwrap_or(u32::MAX);
     let loaded = tokio::time::timeout(timeout, session.rows(&script)).await;
     loaded
-        .map_err(|_| format!("could not load the schema within {}", Span(timeout)))?
+        .map_err(|_| format!("could not load the schema within {}", HumanDuration(timeout)))?
         .map(drop)
         .map_err(|error| {
             format!(
@@ -156,7 +156,7 @@ fn roles(dump: &str) -> BTreeSet<String> {
     roles
 }
 
-async fn one(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::Traced {
+async fn trace_step(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::Traced {
     let mut traced = wire::Traced::default();
     let why = match &step.class {
         StepClass::Transaction | StepClass::Backfill { .. } => None,
@@ -177,13 +177,13 @@ async fn one(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::Traced {
     if let Some(why) = why {
         // Run the step anyway, to detect errors and because later steps depend on its effect.
         why.clone_into(&mut traced.not_traced);
-        if let Err(error) = bounded(session, &step.sql.join("; ")).await {
+        if let Err(error) = run_with_timeout(session, &step.sql.join("; ")).await {
             traced.error = error.message;
         }
         session.take_notices();
         return traced;
     }
-    if let Err(error) = looked_at(session, step, &mut traced).await {
+    if let Err(error) = trace_transaction(session, step, &mut traced).await {
         traced.error = error.message;
         // An aborted transaction would make all later steps fail.
         let _ = session.rows("ROLLBACK").await;
@@ -192,64 +192,64 @@ async fn one(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::Traced {
     traced
 }
 
-async fn looked_at(
+async fn trace_transaction(
     session: &mut dyn SqlSession,
     step: &RolloutStep,
     traced: &mut wire::Traced,
 ) -> Result<(), SqlError> {
     for setting in &step.settings {
-        bounded(session, setting).await?;
+        run_with_timeout(session, setting).await?;
     }
     session.rows("BEGIN").await?;
     let before = relations(session).await?;
     let scans_before = scans(session).await?;
     session.take_notices();
     for sql in &step.sql {
-        bounded(session, sql).await?;
+        run_with_timeout(session, sql).await?;
     }
     traced.said = session
         .take_notices()
         .into_iter()
-        .filter_map(|notice| telling(&notice))
+        .filter_map(|notice| relevant_notice(&notice))
         .collect();
     let mut locks: BTreeMap<String, String> = BTreeMap::new();
     let held = "SELECT relation, mode FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() \
                 AND locktype = 'relation' AND granted";
     for row in session.rows(held).await? {
-        let Some(known) = before.get(field(&row, 0)) else {
+        let Some(old_relation) = before.get(field(&row, 0)) else {
             continue;
         };
         let mode = field(&row, 1).to_owned();
-        let strongest = locks.entry(known.name.clone()).or_insert_with(|| mode.clone());
-        if strength(&mode) > strength(strongest) {
+        let strongest = locks.entry(old_relation.name.clone()).or_insert_with(|| mode.clone());
+        if lock_strength(&mode) > lock_strength(strongest) {
             *strongest = mode;
         }
     }
     // Omit the weak locks that any query on a table takes.
     traced.locks = locks
         .into_iter()
-        .filter(|(_, mode)| strength(mode) > strength("RowShareLock"))
+        .filter(|(_, mode)| lock_strength(mode) > lock_strength("RowShareLock"))
         .map(|(relation, mode)| wire::Lock { relation, mode })
         .collect();
     let after = relations(session).await?;
     let scans_after = scans(session).await?;
-    for (oid, known) in &before {
-        let table = matches!(known.kind.as_str(), "r" | "m");
-        if table && after.get(oid).is_some_and(|now| now.file != known.file) {
-            traced.rewrites.push(known.name.clone());
+    for (oid, old_relation) in &before {
+        let table = matches!(old_relation.kind.as_str(), "r" | "m");
+        if table && after.get(oid).is_some_and(|now| now.file != old_relation.file) {
+            traced.rewrites.push(old_relation.name.clone());
         }
         if scans_after.get(oid).unwrap_or(&0) > scans_before.get(oid).unwrap_or(&0) {
-            traced.scans.push(known.name.clone());
+            traced.scans.push(old_relation.name.clone());
         }
     }
-    bounded(session, "COMMIT").await?;
+    run_with_timeout(session, "COMMIT").await?;
     Ok(())
 }
 
 /// Returns the text of a server notice if it is relevant to a reader of the plan.
-fn telling(notice: &str) -> Option<String> {
+fn relevant_notice(notice: &str) -> Option<String> {
     let text = notice.split_once(": ").map_or(notice, |(_, text)| text);
-    let known = [
+    let patterns = [
         "rewriting table",
         "verifying table",
         "validating foreign key constraint",
@@ -257,20 +257,20 @@ fn telling(notice: &str) -> Option<String> {
         "partition constraint",
         "existing constraints",
     ];
-    known
+    patterns
         .iter()
         .any(|start| text.starts_with(start) || text.contains(start))
         .then(|| text.to_owned())
 }
 
-async fn bounded(session: &dyn SqlSession, sql: &str) -> Result<SqlRows, SqlError> {
-    match tokio::time::timeout(STEP_WITHIN, session.rows(sql)).await {
-        Ok(answer) => answer,
+async fn run_with_timeout(session: &dyn SqlSession, sql: &str) -> Result<SqlRows, SqlError> {
+    match tokio::time::timeout(STEP_TIMEOUT, session.rows(sql)).await {
+        Ok(result) => result,
         Err(_) => Err(SqlError {
             code: None,
             message: format!(
                 "the step timed out after {} on an empty copy of the schema",
-                Span(STEP_WITHIN)
+                HumanDuration(STEP_TIMEOUT)
             ),
         }),
     }
@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_that_a_dump_names_are_found() {
+    fn finds_roles_named_in_dump() {
         let dump = "ALTER TABLE public.t OWNER TO app;\nGRANT SELECT ON TABLE public.t TO \"Read Only\";\n\
                     GRANT ALL ON SCHEMA public TO PUBLIC;\nREVOKE ALL ON TABLE t FROM PUBLIC;\n\
                     ALTER DEFAULT PRIVILEGES FOR ROLE owner IN SCHEMA public GRANT SELECT ON TABLES TO reader;\n\
@@ -326,11 +326,11 @@ mod tests {
     }
 
     #[test]
-    fn of_what_the_server_says_only_the_work_it_does_is_told() {
+    fn keeps_only_notices_about_table_work() {
         assert_eq!(
-            telling("DEBUG: rewriting table \"t\"").as_deref(),
+            relevant_notice("DEBUG: rewriting table \"t\"").as_deref(),
             Some("rewriting table \"t\"")
         );
-        assert_eq!(telling("DEBUG: CommitTransaction(1)"), None);
+        assert_eq!(relevant_notice("DEBUG: CommitTransaction(1)"), None);
     }
 }

@@ -1,69 +1,69 @@
 //! Executes and reverts steps that run as a single transaction.
 
-use super::job::{Job, Stop};
+use super::job::{Job, StepFailure};
 use super::ledger;
-use super::look;
-use super::queue::Queue;
+use super::lock_monitor;
+use super::lock_queue::LockQueue;
 use super::sql::Db;
 use agent_core::cluster::{RolloutStep, StepReport};
-use agent_core::rollout::{Trouble, lock_timeout_ms, pause_ms, trouble};
+use agent_core::rollout::{SqlErrorClass, lock_timeout_ms, retry_delay_ms, classify_sqlstate};
 use std::time::{Duration, Instant};
 
-pub(super) async fn carry(
+pub(super) async fn execute(
     job: &Job,
     number: u32,
     step: &RolloutStep,
     agent: &Db,
-) -> Result<StepReport, Stop> {
-    let worker = job.worker(step).await?;
-    let queue = Queue::of(job, agent, &worker, step).await?;
+) -> Result<StepReport, StepFailure> {
+    let worker = job.worker_session(step).await?;
+    let queue = LockQueue::new(job, agent, &worker, step).await?;
     let mut report = StepReport {
         epoch: job.epoch,
         ..StepReport::default()
     };
     loop {
-        job.go_on()?;
+        job.ensure_running()?;
         let timeout = if step.patient {
             0
         } else {
-            queue.turn(report.tries).await?
+            queue.wait_for_turn(report.tries).await?
         };
         report.tries += 1;
         let tries = report.tries;
-        job.tell(|live| {
-            live.doing = "running";
+        job.update_status(|live| {
+            live.activity = "running";
             live.tries = tries;
             live.detail.clear();
         });
-        let asked = Instant::now();
+        let started = Instant::now();
         let attempt = attempt(job, number, step, &worker, timeout);
-        let (outcome, stall) = look::watched(agent, worker.pid, attempt).await;
+        let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, attempt).await;
         report.stall_ms = report.stall_ms.max(stall);
-        let held = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let held = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         if !step.patient {
             report.held_ms = report.held_ms.max(held);
         }
         let stall_ms = report.stall_ms;
-        job.tell(|live| live.stall_ms = stall_ms);
+        job.update_status(|live| live.stall_ms = stall_ms);
         match outcome {
             Ok(()) => {
                 report.took_ms = held;
                 return Ok(report);
             }
-            Err(Attempt::Locked(why)) => queue.step_back(report.tries, &why).await?,
-            Err(Attempt::Stopped(stop)) => return Err(stop),
+            Err(AttemptError::Locked(why)) => queue.back_off(report.tries, &why).await?,
+            Err(AttemptError::Failed(failure)) => return Err(failure),
         }
     }
 }
 
-enum Attempt {
+enum AttemptError {
     Locked(String),
-    Stopped(Stop),
+    Failed(StepFailure),
 }
 
-impl From<Stop> for Attempt {
-    fn from(stop: Stop) -> Attempt {
-        Attempt::Stopped(stop)
+impl From<StepFailure> for AttemptError {
+    fn from(failure: StepFailure) -> AttemptError {
+        AttemptError::Failed(failure)
     }
 }
 
@@ -73,61 +73,61 @@ async fn attempt(
     step: &RolloutStep,
     worker: &Db,
     lock_timeout_ms: u64,
-) -> Result<(), Attempt> {
+) -> Result<(), AttemptError> {
     let begin = format!("BEGIN; SET LOCAL lock_timeout = {lock_timeout_ms}");
-    worker.rows(&begin).await.map_err(Stop::from)?;
+    worker.rows(&begin).await.map_err(StepFailure::from)?;
     for sql in &step.sql {
         if let Err(error) = worker.run(sql).await {
-            let verdict = trouble(error.code.as_deref());
-            if verdict != Trouble::Lost {
-                worker.rows("ROLLBACK").await.map_err(Stop::from)?;
+            let error_class = classify_sqlstate(error.code.as_deref());
+            if error_class != SqlErrorClass::ConnectionLost {
+                worker.rows("ROLLBACK").await.map_err(StepFailure::from)?;
             }
-            return Err(match verdict {
-                Trouble::Locked => Attempt::Locked(error.message),
-                Trouble::Lost | Trouble::Refused => Stop::from(error).into(),
+            return Err(match error_class {
+                SqlErrorClass::LockUnavailable => AttemptError::Locked(error.message),
+                SqlErrorClass::ConnectionLost | SqlErrorClass::Permanent => StepFailure::from(error).into(),
             });
         }
     }
     worker
-        .rows(&ledger::mark(job, number))
+        .rows(&ledger::mark_complete_sql(job, number))
         .await
-        .map_err(Stop::from)?;
+        .map_err(StepFailure::from)?;
     // This is the last chance to prevent the step from taking effect after the epoch has ended.
-    job.still_ours()?;
-    worker.run("COMMIT").await.map_err(Stop::from)?;
+    job.ensure_still_primary()?;
+    worker.run("COMMIT").await.map_err(StepFailure::from)?;
     Ok(())
 }
 
 /// Reverts a step, using short lock timeouts like the step itself.
-pub(super) async fn take_back(
+pub(super) async fn revert(
     job: &Job,
     number: u32,
     step: &RolloutStep,
     worker: &Db,
     agent: &Db,
-) -> Result<(), Stop> {
+) -> Result<(), StepFailure> {
     let mut tries = 0;
     loop {
-        job.still_ours()?;
+        job.ensure_still_primary()?;
         let timeout = lock_timeout_ms(tries);
         let mut sql = format!("BEGIN; SET LOCAL lock_timeout = {timeout}; ");
         for undo in &step.undo {
             sql.push_str(undo);
             sql.push_str("; ");
         }
-        sql.push_str(&ledger::forget(job, number));
+        sql.push_str(&ledger::delete_sql(job, number));
         sql.push_str("; COMMIT");
-        let (outcome, _) = look::watched(agent, worker.pid, worker.run(&sql)).await;
+        let (outcome, _) = lock_monitor::measure_stall(agent, worker.pid, worker.run(&sql)).await;
         let Err(error) = outcome else { return Ok(()) };
-        let verdict = trouble(error.code.as_deref());
-        if verdict != Trouble::Lost {
+        let error_class = classify_sqlstate(error.code.as_deref());
+        if error_class != SqlErrorClass::ConnectionLost {
             worker.rows("ROLLBACK").await?;
         }
-        if verdict != Trouble::Locked {
+        if error_class != SqlErrorClass::LockUnavailable {
             return Err(error.into());
         }
-        job.tell(|live| live.detail = error.message);
-        tokio::time::sleep(Duration::from_millis(pause_ms(
+        job.update_status(|live| live.detail = error.message);
+        tokio::time::sleep(Duration::from_millis(retry_delay_ms(
             tries,
             rand::random_range(0..1000),
         )))

@@ -10,7 +10,7 @@ const FACTS: &str = include_str!("../../ddl/src/expand/facts.sql");
 const VERSIONS: &str = include_str!("../../ddl/src/expand/versions.sql");
 
 /// Runs the queries in a database on this node's server.
-pub(super) async fn of(
+pub(super) async fn collect(
     server: &dyn SchemaServer,
     database: &str,
     tables: &[String],
@@ -22,10 +22,10 @@ pub(super) async fn of(
     let facts = FACTS
         .replace(":role", &role)
         .replace(":tables", &format!("ARRAY[{}]::text[]", names.join(", ")));
-    let facts = agent.text(&facts).await?.unwrap_or_default();
-    let known = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
-    let versions = if agent.truth(known).await? {
-        agent.text(VERSIONS).await?.unwrap_or_default()
+    let facts = agent.query_text(&facts).await?.unwrap_or_default();
+    let has_versions_table = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
+    let versions = if agent.query_bool(has_versions_table).await? {
+        agent.query_text(VERSIONS).await?.unwrap_or_default()
     } else {
         "[]".to_owned()
     };

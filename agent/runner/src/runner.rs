@@ -2,7 +2,7 @@
 
 use crate::{Claim, Executor, Meters, Next, Then};
 use agent_core::cluster::{
-    ClusterState, Command, ProcedureAct, ProcedureKey, RECORD_ERROR_EVERY, Retry, StepError,
+    ClusterState, Command, ProcedureCommand, ProcedureKey, RECORD_ERROR_EVERY, Retry, StepError,
 };
 use agent_core::redact;
 use agent_ports::wall_time::stamp;
@@ -13,11 +13,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How often the step function is called for inputs outside the replicated state.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Keeps the recording of an error from delaying the next attempt for long.
-const RECORD_WITHIN: Duration = Duration::from_secs(1);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of one attempt counts toward the deadline. A long attempt has probably made progress.
-const ATTEMPT_COUNTS: Duration = Duration::from_secs(10);
+const MAX_COUNTED_ATTEMPT_TIME: Duration = Duration::from_secs(10);
 
 /// Runs one kind of procedure on this node.
 pub struct Runner<'a, E> {
@@ -29,7 +29,7 @@ pub struct Runner<'a, E> {
 /// The failed attempts at a step since its last success.
 #[derive(Default)]
 struct Failures {
-    lasting: Duration,
+    duration: Duration,
     recorded_at: Option<Instant>,
     logged: Option<StepError>,
 }
@@ -50,7 +50,7 @@ impl<E: Executor> Runner<'_, E> {
             let state = states.borrow_and_update().clone();
             match self.executor.next(&state) {
                 Next::Idle => drop(states.changed().await),
-                Next::Poll => drop(timeout(POLL, states.changed()).await),
+                Next::Poll => drop(timeout(POLL_INTERVAL, states.changed()).await),
                 Next::Run(claim) => {
                     self.run_claim(&claim).await;
                     self.meters.clear(claim.key.kind);
@@ -74,7 +74,7 @@ impl<E: Executor> Runner<'_, E> {
                 biased;
                 result = self.executor.execute(&state, claim.step) => result,
                 never = self.clear_error_later(&claim.key) => match never {},
-                () = self.until(|state| self.is_lost(claim, state)), if claim.interruptible => {
+                () = self.wait_for_state(|state| self.is_lost(claim, state)), if claim.interruptible => {
                     tracing::info!(kind, step = ?claim.step, "procedure step interrupted");
                     return;
                 }
@@ -91,7 +91,7 @@ impl<E: Executor> Runner<'_, E> {
                 }
                 Err(_) if self.is_lost(claim, &self.consensus.state()) => return,
                 Err(error) => {
-                    failures.lasting += started.elapsed().min(ATTEMPT_COUNTS);
+                    failures.duration += started.elapsed().min(MAX_COUNTED_ATTEMPT_TIME);
                     self.fail(claim, error, &mut failures).await
                 }
             };
@@ -104,7 +104,7 @@ impl<E: Executor> Runner<'_, E> {
     /// Clears the recorded error after a delay: an attempt that is still running has probably passed the point of the
     /// last failure.
     async fn clear_error_later(&self, key: &ProcedureKey) -> Infallible {
-        sleep(ATTEMPT_COUNTS).await;
+        sleep(MAX_COUNTED_ATTEMPT_TIME).await;
         self.record(key, None).await;
         std::future::pending().await
     }
@@ -116,7 +116,7 @@ impl<E: Executor> Runner<'_, E> {
         error: StepError,
         failures: &mut Failures,
     ) -> Option<Duration> {
-        let retry = Retry::after(error.class, failures.lasting, claim.deadline);
+        let retry = Retry::after(error.class, failures.duration, claim.deadline);
         let error = StepError {
             class: retry.class,
             message: redact::status_message(&error.message),
@@ -142,7 +142,7 @@ impl<E: Executor> Runner<'_, E> {
                 return Some(retry.after.unwrap_or(RECORD_ERROR_EVERY));
             }
         }
-        failures.lasting += retry.after.unwrap_or_default();
+        failures.duration += retry.after.unwrap_or_default();
         retry.after
     }
 
@@ -158,22 +158,22 @@ impl<E: Executor> Runner<'_, E> {
         {
             return true;
         }
-        let act = Box::new(ProcedureAct::Report {
+        let report = Box::new(ProcedureCommand::Report {
             key: key.clone(),
             error,
         });
         let command = Command::Procedure {
             request: None,
-            act,
+            act: report,
             at: stamp(),
         };
-        self.consensus.propose(command, RECORD_WITHIN).await.is_ok()
+        self.consensus.propose(command, RECORD_TIMEOUT).await.is_ok()
     }
 
     /// Waits for `delay`, or without a limit. Returns true early if the claim is lost or an operator asks for a retry.
     async fn wait(&self, claim: &Claim<E::Step>, delay: Option<Duration>) -> bool {
         let mut had_error = false;
-        let interrupted = self.until(|state| {
+        let interrupted = self.wait_for_state(|state| {
             let has_error = state
                 .procedures
                 .find(&claim.key)
@@ -188,15 +188,15 @@ impl<E: Executor> Runner<'_, E> {
         !matches!(self.executor.next(state), Next::Run(current) if current == *claim)
     }
 
-    async fn until(&self, mut holds: impl FnMut(&ClusterState) -> bool) {
+    async fn wait_for_state(&self, mut condition: impl FnMut(&ClusterState) -> bool) {
         let mut states = self.consensus.watch();
         loop {
             let state = states.borrow_and_update().clone();
-            if holds(&state) {
+            if condition(&state) {
                 return;
             }
-            if let Ok(Err(_closed)) = timeout(POLL, states.changed()).await {
-                sleep(POLL).await;
+            if let Ok(Err(_closed)) = timeout(POLL_INTERVAL, states.changed()).await {
+                sleep(POLL_INTERVAL).await;
             }
         }
     }

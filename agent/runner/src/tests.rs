@@ -2,7 +2,7 @@
 
 use crate::{Claim, DEADLINE, Executor, Meters, Next, Runner, Then};
 use agent_core::cluster::{
-    Applied, ClusterState, Command, ErrorClass, Member, PROCEDURE_LEVEL, ProcedureAct, ProcedureControl,
+    Applied, ClusterState, Command, ErrorClass, Member, PROCEDURE_LEVEL, ProcedureCommand, ProcedureControl,
     ProcedureKey, ProcedureKind, ProcedureState, Secrets, StepError, WorkUnit,
 };
 use agent_core::ids::{NodeId, RequestId};
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// A cluster of one node with a password rotation in progress, and an executor for it.
-struct Rig {
+struct Fixture {
     state: watch::Sender<Arc<ClusterState>>,
     /// The result of each attempt; `None` hangs.
     result: Mutex<Option<Result<Then, StepError>>>,
@@ -26,13 +26,13 @@ struct Rig {
     interruptible: bool,
 }
 
-impl Rig {
-    fn new(result: Option<Result<Then, StepError>>) -> Rig {
+impl Fixture {
+    fn new(result: Option<Result<Then, StepError>>) -> Fixture {
         let state = ClusterState {
             level: PROCEDURE_LEVEL,
             ..ClusterState::default()
         };
-        let rig = Rig {
+        let fixture = Fixture {
             state: watch::channel(Arc::new(state)).0,
             result: Mutex::new(result),
             attempts: AtomicU32::new(0),
@@ -42,13 +42,13 @@ impl Rig {
             interruptible: false,
         };
         let request = RequestId("rotation".to_owned());
-        rig.apply(&Command::ChangeSecrets {
+        fixture.apply(&Command::ChangeSecrets {
             request,
             secrets: Secrets::default(),
             at: WallTime(1),
         })
         .unwrap();
-        rig
+        fixture
     }
 
     fn apply(&self, command: &Command) -> Result<Applied, ProposeError> {
@@ -58,21 +58,21 @@ impl Rig {
         Ok(outcome?)
     }
 
-    fn act(&self, act: ProcedureAct) {
+    fn submit(&self, command: ProcedureCommand) {
         self.apply(&Command::Procedure {
             request: None,
-            act: Box::new(act),
+            act: Box::new(command),
             at: WallTime(2),
         })
         .unwrap();
     }
 
-    fn end(&self) {
+    fn end_procedure(&self) {
         let key = self.state().procedures.records[0].key.clone();
-        self.act(ProcedureAct::End { key, failure: None });
+        self.submit(ProcedureCommand::End { key, failure: None });
     }
 
-    fn shown(&self) -> (ProcedureState, Option<ErrorClass>) {
+    fn status(&self) -> (ProcedureState, Option<ErrorClass>) {
         let state = self.state();
         let record = &state.procedures.records[0];
         (
@@ -88,7 +88,7 @@ impl Rig {
         self.attempts.load(Ordering::SeqCst) - before
     }
 
-    async fn during(&self, test: impl Future<Output = ()>) {
+    async fn run_with_runner(&self, test: impl Future<Output = ()>) {
         let runner = Runner {
             executor: self,
             consensus: self,
@@ -102,7 +102,7 @@ impl Rig {
     }
 }
 
-impl Executor for Rig {
+impl Executor for Fixture {
     type Step = ();
 
     fn next(&self, state: &ClusterState) -> Next<()> {
@@ -131,7 +131,7 @@ impl Executor for Rig {
     }
 }
 
-impl Consensus for Rig {
+impl Consensus for Fixture {
     fn state(&self) -> Arc<ClusterState> {
         self.state.borrow().clone()
     }
@@ -165,57 +165,57 @@ impl Consensus for Rig {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_persistent_error_is_recorded_then_needs_an_operator_then_clears() {
-    let rig = Rig::new(Some(Err(StepError::retry("connection refused"))));
-    rig.during(async {
-        assert!(rig.attempts_in(1).await > 1);
-        assert_eq!(rig.shown(), (ProcedureState::Running, None));
-        rig.attempts_in(10).await;
-        assert_eq!(rig.shown(), (ProcedureState::Running, Some(ErrorClass::Retry)));
-        rig.attempts_in(DEADLINE.as_secs()).await;
+async fn persistent_error_escalates_to_operator_then_clears() {
+    let fixture = Fixture::new(Some(Err(StepError::retry("connection refused"))));
+    fixture.run_with_runner(async {
+        assert!(fixture.attempts_in(1).await > 1);
+        assert_eq!(fixture.status(), (ProcedureState::Running, None));
+        fixture.attempts_in(10).await;
+        assert_eq!(fixture.status(), (ProcedureState::Running, Some(ErrorClass::Retry)));
+        fixture.attempts_in(DEADLINE.as_secs()).await;
         assert_eq!(
-            rig.shown(),
+            fixture.status(),
             (ProcedureState::NeedsOperator, Some(ErrorClass::NeedsOperator))
         );
-        assert_eq!(rig.attempts_in(60).await, 2);
-        *rig.result.lock().unwrap() = Some(Ok(Then::Done));
-        assert_eq!(rig.attempts_in(600).await, 1);
-        assert_eq!(rig.shown(), (ProcedureState::Running, None));
+        assert_eq!(fixture.attempts_in(60).await, 2);
+        *fixture.result.lock().unwrap() = Some(Ok(Then::Done));
+        assert_eq!(fixture.attempts_in(600).await, 1);
+        assert_eq!(fixture.status(), (ProcedureState::Running, None));
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_step_that_clients_wait_for_never_slows_down() {
-    let rig = Rig {
+async fn step_without_deadline_keeps_its_retry_rate() {
+    let fixture = Fixture {
         deadline: None,
-        ..Rig::new(Some(Err(StepError::retry("connection refused"))))
+        ..Fixture::new(Some(Err(StepError::retry("connection refused"))))
     };
-    rig.during(async {
-        rig.attempts_in(3_600).await;
-        assert_eq!(rig.attempts_in(10).await, 10);
+    fixture.run_with_runner(async {
+        fixture.attempts_in(3_600).await;
+        assert_eq!(fixture.attempts_in(10).await, 10);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_fatal_error_is_redacted_and_retried_only_on_request() {
-    let rig = Rig::new(Some(Err(StepError::fatal(
+    let fixture = Fixture::new(Some(Err(StepError::fatal(
         "could not use host=a password=MARKER",
     ))));
-    rig.during(async {
-        assert_eq!(rig.attempts_in(3_600).await, 1);
+    fixture.run_with_runner(async {
+        assert_eq!(fixture.attempts_in(3_600).await, 1);
         assert_eq!(
-            rig.shown(),
+            fixture.status(),
             (ProcedureState::NeedsOperator, Some(ErrorClass::Fatal))
         );
-        assert!(!format!("{:?}", rig.state().procedures).contains("MARKER"));
-        rig.act(ProcedureAct::Control {
+        assert!(!format!("{:?}", fixture.state().procedures).contains("MARKER"));
+        fixture.submit(ProcedureCommand::Control {
             id: 1,
             control: ProcedureControl::Resume,
         });
-        assert_eq!(rig.attempts_in(3_600).await, 1);
-        assert_eq!(rig.shown().1, Some(ErrorClass::Fatal));
+        assert_eq!(fixture.attempts_in(3_600).await, 1);
+        assert_eq!(fixture.status().1, Some(ErrorClass::Fatal));
     })
     .await;
 }
@@ -223,23 +223,23 @@ async fn a_fatal_error_is_redacted_and_retried_only_on_request() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_claim_drops_only_an_interruptible_attempt() {
     for interruptible in [true, false] {
-        let rig = Rig {
+        let fixture = Fixture {
             interruptible,
-            ..Rig::new(None)
+            ..Fixture::new(None)
         };
-        rig.during(async {
-            assert_eq!(rig.attempts_in(5).await, 1);
-            rig.end();
-            assert_eq!(rig.attempts_in(5).await, 0);
-            assert_eq!(Arc::strong_count(&rig.in_flight) == 1, interruptible);
-            assert_eq!(rig.meters.report().is_empty(), interruptible);
+        fixture.run_with_runner(async {
+            assert_eq!(fixture.attempts_in(5).await, 1);
+            fixture.end_procedure();
+            assert_eq!(fixture.attempts_in(5).await, 0);
+            assert_eq!(Arc::strong_count(&fixture.in_flight) == 1, interruptible);
+            assert_eq!(fixture.meters.report().is_empty(), interruptible);
         })
         .await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn meters_give_the_rate_and_the_time_left_only_when_they_are_known() {
+async fn meters_report_rate_and_eta_only_when_known() {
     let (meters, kind) = (Meters::default(), ProcedureKind::Reinit);
     let measured = || (meters.report()[0].per_second(), meters.report()[0].time_left());
     meters.update(kind, WorkUnit::Bytes, 100, Some(1_000));

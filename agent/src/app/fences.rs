@@ -6,8 +6,8 @@ use crate::guard_command::GuardArguments;
 use crate::lease::{self, Lease};
 use agent_core::view::FenceLayerState;
 use agent_fencing::guard::{Guard, GuardProgram};
-use agent_fencing::kernel_lease::{KernelLeasing, Place};
-use agent_fencing::watchdog::{Device, KernelWatchdog, LeaseSight, Watchdog};
+use agent_fencing::kernel_lease::{KernelLeaseSetup, TableId};
+use agent_fencing::watchdog::{Device, KernelWatchdog, WatchdogLeaseView, Watchdog};
 use anyhow::Context;
 
 impl Agent<'_> {
@@ -34,15 +34,15 @@ impl Agent<'_> {
     }
 
     /// Starts the packet filter that blocks clients when the lease expires. It is off on a witness.
-    pub(super) fn start_kernel_lease(&self) -> anyhow::Result<KernelLeasing> {
+    pub(super) fn start_kernel_lease(&self) -> anyhow::Result<KernelLeaseSetup> {
         // Also on a witness, whose HTTP port a major upgrade redirects.
         agent_fencing::kernel_lease::remove_saved_copies()
             .context("could not start the thread that checks nftables (check the thread limit)")?;
         let Some(postgres) = &self.config.postgres else {
-            return Ok(KernelLeasing::Off);
+            return Ok(KernelLeaseSetup::Off);
         };
-        let place = Place::new(postgres.listen, &self.config.node.state_dir);
-        let leasing = KernelLeasing::start(self.config.fencing.kernel_lease, place, lease::clock::read)?;
+        let table_id = TableId::new(postgres.listen, &self.config.node.state_dir);
+        let leasing = KernelLeaseSetup::start(self.config.fencing.kernel_lease, table_id, lease::clock::read)?;
         let report = leasing.report();
         let state = match report.state {
             FenceLayerState::On => "on",
@@ -61,8 +61,8 @@ impl Agent<'_> {
             return Ok(None);
         }
         let path = &fencing.watchdog_device;
-        let device = KernelWatchdog::at(path);
-        match device.look() {
+        let device = KernelWatchdog::new(path);
+        match device.check_available() {
             Err(error) if required => anyhow::bail!(
                 "fencing.watchdog is \"required\", but device \"{}\" cannot be used: {error}; load a \
                  watchdog driver (softdog if there is no other), give this user write permission, or set \
@@ -75,28 +75,28 @@ impl Agent<'_> {
             Ok(()) => {}
         }
         let lease = lease.clone();
-        let look = move || {
+        let observe_lease = move || {
             // Read the clock first, so that the lease status is at least as new as the reading.
             let now = lease::clock::read();
             let status = lease.status();
-            LeaseSight {
+            WatchdogLeaseView {
                 now,
                 epoch: status.epoch,
                 renewed: status.renewed,
-                ended: status.fenced,
+                fenced_epoch: status.fenced,
                 timing: status.timing,
             }
         };
-        Watchdog::start(Box::new(device), fencing.watchdog_timeout_s, required, look)
+        Watchdog::start(Box::new(device), fencing.watchdog_timeout_s, required, observe_lease)
             .map(Some)
             .context("could not start the watchdog thread (check the thread limit)")
     }
 }
 
 /// Leaves the table in the kernel only if it still fences a server.
-pub(super) async fn leave_kernel_lease(leasing: &KernelLeasing) {
+pub(super) async fn leave_kernel_lease(leasing: &KernelLeaseSetup) {
     if let Some(lease) = leasing.handle() {
-        let removed = lease.carried_out(lease.prepare_for_exit());
+        let removed = lease.wait_until_applied(lease.prepare_for_exit());
         // A leftover table is harmless, and must not delay the exit.
         let _ = tokio::time::timeout(std::time::Duration::from_millis(200), removed).await;
     }

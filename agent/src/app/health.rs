@@ -1,11 +1,11 @@
 //! Starts the HTTP server, before the node has anything to report.
 
-use super::{Clock, Door, HttpServer};
+use super::{Clock, OptionalTlsAcceptor, HttpServer};
 use crate::config::NodeConfig;
 use crate::lease;
 use agent_api::http::HttpLimits;
 use agent_core::cluster::ClusterState;
-use agent_core::health::{HealthSnapshot, Instants};
+use agent_core::health::{HealthSnapshot, RequestTime};
 use anyhow::Context;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ pub(super) fn serve(
     config: &NodeConfig,
     listener: TcpListener,
     clock: Clock,
-    door: Option<Arc<Door>>,
+    tls_acceptor: Option<Arc<OptionalTlsAcceptor>>,
 ) -> anyhow::Result<(watch::Sender<Arc<HealthSnapshot>>, HttpServer)> {
-    let nothing = HealthSnapshot {
+    let initial = HealthSnapshot {
         node: Default::default(),
         name: config.node.name.clone(),
         state: Arc::new(ClusterState::default()),
@@ -36,12 +36,12 @@ pub(super) fn serve(
         server_started: None,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let (sender, receiver) = watch::channel(Arc::new(nothing));
-    let now = Arc::new(move || Instants {
+    let (sender, receiver) = watch::channel(Arc::new(initial));
+    let now = Arc::new(move || RequestTime {
         reading: lease::clock::read(),
         mono: clock.now(),
     });
-    let server = HttpServer::start(listener, door, HttpLimits::default(), receiver, now)
+    let server = HttpServer::start(listener, tls_acceptor, HttpLimits::default(), receiver, now)
         .context("could not start the HTTP server")?;
     Ok((sender, server))
 }

@@ -11,24 +11,24 @@ pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
     let mut found: Vec<RepositoryConfig> = Vec::new();
     let mut names = BTreeSet::new();
     for (index, entry) in reader.list(REPOSITORIES).into_iter().enumerate() {
-        let read = entry
+        let parsed = entry
             .try_deserialize::<RepositoryConfig>()
             .map_err(|error| redact::toml_error(&error.to_string()))
             .and_then(|repository| repository.check().map(|()| repository));
-        match read {
+        match parsed {
             Ok(repository) if !names.insert(repository.name.clone()) => {
                 let text = format!("repository name \"{}\" is listed twice", repository.name);
-                reader.problem(REPOSITORIES, text);
+                reader.add_problem(REPOSITORIES, text);
             }
             Ok(repository) => found.push(repository),
-            Err(what) => reader.problem(REPOSITORIES, format!("entry {}: {what}", index + 1)),
+            Err(error) => reader.add_problem(REPOSITORIES, format!("entry {}: {error}", index + 1)),
         }
     }
     found
 }
 
 /// Formats the repositories for `--dump-config`, without secrets.
-pub(super) fn shown(repositories: &[RepositoryConfig]) -> toml::Value {
+pub(super) fn to_toml(repositories: &[RepositoryConfig]) -> toml::Value {
     let entries = repositories
         .iter()
         .filter_map(|repository| toml::Value::try_from(repository).ok());
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
     use crate::config::{ConfigError, Loaded, parse};
 
-    const REST: &str = r#"
+    const BASE_CONFIG: &str = r#"
 [node]
 name = "n1"
 state_dir = "/var/lib/pgctl"
@@ -53,10 +53,10 @@ listen = "10.0.0.1:5432"
 "#;
 
     fn read(archive: &str) -> Result<Loaded, ConfigError> {
-        parse("node.toml", &format!("{REST}{archive}"), [])
+        parse("node.toml", &format!("{BASE_CONFIG}{archive}"), [])
     }
 
-    const TWO: &str = r#"
+    const TWO_REPOSITORIES: &str = r#"
 [[archive.repositories]]
 name = "near"
 path = "/srv/pgctl"
@@ -68,8 +68,8 @@ key_file = "/etc/pgctl/repository.key"
 "#;
 
     #[test]
-    fn repositories_are_read_and_shown_without_their_secrets() {
-        let loaded = read(TWO).expect("is right");
+    fn parses_and_dumps_repositories_without_secrets() {
+        let loaded = read(TWO_REPOSITORIES).expect("is right");
         let names: Vec<&str> = loaded
             .config
             .repositories
@@ -77,23 +77,23 @@ key_file = "/etc/pgctl/repository.key"
             .map(|it| it.name.as_str())
             .collect();
         assert_eq!(names, ["near", "far"]);
-        let shown = shown(&loaded.config.repositories).to_string();
+        let dumped = to_toml(&loaded.config.repositories).to_string();
         assert!(
-            shown.contains("/srv/pgctl") && shown.contains("repository.key"),
-            "{shown}"
+            dumped.contains("/srv/pgctl") && dumped.contains("repository.key"),
+            "{dumped}"
         );
-        assert!(!shown.contains("hunter2"), "{shown}");
+        assert!(!dumped.contains("hunter2"), "{dumped}");
         assert!(!format!("{:?}", loaded.config).contains("hunter2"));
     }
 
     #[test]
-    fn what_is_wrong_is_named_without_secrets() {
+    fn reports_errors_without_secrets() {
         for (archive, word) in [
-            (TWO.replace("far", "near"), "twice"),
-            (TWO.replace("path = ", "paht = "), "paht"),
-            (TWO.replace("/srv/pgctl", "srv"), "absolute"),
-            (TWO.replace("lz4", "zip"), "zip"),
-            (TWO.replace("access_key_id = \"id\", ", ""), "both"),
+            (TWO_REPOSITORIES.replace("far", "near"), "twice"),
+            (TWO_REPOSITORIES.replace("path = ", "paht = "), "paht"),
+            (TWO_REPOSITORIES.replace("/srv/pgctl", "srv"), "absolute"),
+            (TWO_REPOSITORIES.replace("lz4", "zip"), "zip"),
+            (TWO_REPOSITORIES.replace("access_key_id = \"id\", ", ""), "both"),
         ] {
             let error = read(&archive).expect_err(word).to_string();
             assert!(error.contains(word), "{error}");

@@ -3,14 +3,14 @@
 use super::model::{Cluster, ClusterMember, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security};
 use super::reader::{Reader, scalar};
 use super::server;
-use super::{HostPort, contradictions, nearest};
+use super::{HostPort, cross_checks, closest_match};
 use ::config::{Value, ValueKind};
-use agent_core::cluster::{AssignError, OtherSite, SETTING_KEYS, Settings, SettingsError, normalize_tag};
-use agent_ports::other_site;
+use agent_core::cluster::{AssignError, SourceSite, SETTING_KEYS, Settings, SettingsError, normalize_tag};
+use agent_ports::source_conninfo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
-use trust::Pki;
+use trust::PkiFiles;
 
 /// The maximum length of a Unix socket path, including the file name.
 const SOCKET_PATH_MAX: usize = 107;
@@ -26,7 +26,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
     } else {
         None
     };
-    let own = cluster.as_ref().zip(node.as_ref()).and_then(|(cluster, node)| {
+    let own_member = cluster.as_ref().zip(node.as_ref()).and_then(|(cluster, node)| {
         cluster
             .members
             .iter()
@@ -34,8 +34,8 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
             .cloned()
     });
     // Membership is unknown if the node name or the member list is invalid.
-    let stranger = own.is_none() && node.is_some() && cluster.is_some();
-    let peer = peer(reader, own.as_ref(), stranger);
+    let is_unlisted = own_member.is_none() && node.is_some() && cluster.is_some();
+    let peer = peer(reader, own_member.as_ref(), is_unlisted);
     let http = http(reader, peer.as_ref());
     let files = [
         ("http.certificate", path(reader, "http.certificate", false)),
@@ -46,9 +46,9 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
     let fencing = super::fencing::fencing(reader);
     let repositories = super::archive::repositories(reader);
     let rollout_role = role(reader, "rollout.role");
-    let hooks = super::neighbours::hooks(reader);
-    let addresses = super::neighbours::addresses(reader);
-    let poolers = super::neighbours::poolers(reader);
+    let hooks = super::integrations::hooks(reader);
+    let addresses = super::integrations::addresses(reader);
+    let poolers = super::integrations::poolers(reader);
     let bootstrap = bootstrap(reader);
     let log = log(reader);
     let config = NodeConfig {
@@ -57,7 +57,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
         peer: peer?,
         http: http?,
         http_tls,
-        patroni_compatible: reader.truth("http.patroni_compatible"),
+        patroni_compatible: reader.boolean("http.patroni_compatible"),
         security,
         postgres: match postgres {
             None => None,
@@ -72,19 +72,19 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
         bootstrap,
         log: log?,
     };
-    contradictions::check(reader, &config, own.as_ref());
-    let warnings = contradictions::warnings(&config);
+    cross_checks::check(reader, &config, own_member.as_ref());
+    let warnings = cross_checks::warnings(&config);
     Some((config, warnings))
 }
 
 fn node(reader: &mut Reader) -> Option<Node> {
     let mut name = reader.required("node.name");
     if name.take_if(|name| !is_node_name(name)).is_some() {
-        reader.not_allowed("node.name");
+        reader.reject_value("node.name");
     }
     let state_dir = path(reader, "node.state_dir", true);
     let tags = reader.table("node.tags").into_iter().map(normalize_tag).collect();
-    let nofailover = reader.truth("node.nofailover");
+    let nofailover = reader.boolean("node.nofailover");
     Some(Node {
         name: name?,
         state_dir: state_dir?,
@@ -105,10 +105,10 @@ fn cluster(reader: &mut Reader) -> Option<Cluster> {
         .as_deref()
         .is_some_and(|name| name.is_empty() || name.len() > 60 || !name.chars().all(allowed))
     {
-        reader.not_allowed("cluster.name");
+        reader.reject_value("cluster.name");
     }
-    if !reader.is_given("cluster.members") {
-        reader.problem(
+    if !reader.is_set("cluster.members") {
+        reader.add_problem(
             "cluster.members",
             "required key is missing; specify [{ name = \"n1\", peer = \"10.0.0.1:7432\" }, ...]",
         );
@@ -120,16 +120,16 @@ fn cluster(reader: &mut Reader) -> Option<Cluster> {
         members.extend(member(reader, index, entry));
     }
     if entries.is_empty() {
-        reader.problem("cluster.members", "list at least one node");
+        reader.add_problem("cluster.members", "list at least one node");
     } else if members.len() == entries.len() {
         check_members(reader, &members);
     }
     Some(Cluster {
         name: name?,
         members,
-        refuses_clients: reader.truth("cluster.refuses_clients"),
-        awaits_data: reader.truth("cluster.awaits_data"),
-        join_only: reader.truth("cluster.join_only"),
+        refuses_clients: reader.boolean("cluster.refuses_clients"),
+        awaits_data: reader.boolean("cluster.awaits_data"),
+        join_only: reader.boolean("cluster.join_only"),
         forward_port_offsets: forward_port_offsets(reader),
         follows: follows(reader),
     })
@@ -146,19 +146,19 @@ fn forward_port_offsets(reader: &mut Reader) -> Vec<u16> {
     let list = reader.list(KEY);
     let offsets: Option<Vec<u16>> = list.iter().map(offset).collect();
     offsets.unwrap_or_else(|| {
-        reader.not_allowed(KEY);
+        reader.reject_value(KEY);
         Vec::new()
     })
 }
 
-fn follows(reader: &mut Reader) -> Option<OtherSite> {
+fn follows(reader: &mut Reader) -> Option<SourceSite> {
     const KEY: &str = "cluster.follows";
     let slot = reader.text("cluster.follows_slot").unwrap_or_default();
     let text = reader.text(KEY).filter(|text| !text.is_empty())?;
-    match other_site::read(&text, &slot) {
+    match source_conninfo::parse(&text, &slot) {
         Ok(site) => Some(site),
         Err(why) => {
-            reader.problem(KEY, why);
+            reader.add_problem(KEY, why);
             None
         }
     }
@@ -167,40 +167,40 @@ fn follows(reader: &mut Reader) -> Option<OtherSite> {
 fn member(reader: &mut Reader, index: usize, entry: &Value) -> Option<ClusterMember> {
     const KEY: &str = "cluster.members";
     const FIELDS: [&str; 3] = ["name", "peer", "witness"];
-    let place = format!("entry {}", index + 1);
+    let position = format!("entry {}", index + 1);
     let ValueKind::Table(table) = &entry.kind else {
-        reader.problem(
+        reader.add_problem(
             KEY,
-            format!("{place} must be a table such as {{ name = \"n1\", peer = \"10.0.0.1:7432\" }}"),
+            format!("{position} must be a table such as {{ name = \"n1\", peer = \"10.0.0.1:7432\" }}"),
         );
         return None;
     };
     for field in table.keys().filter(|field| !FIELDS.contains(&field.as_str())) {
-        let hint = nearest(field, FIELDS)
+        let hint = closest_match(field, FIELDS)
             .map(|near| format!("; did you mean {near}?"))
             .unwrap_or_default();
-        reader.problem(KEY, format!("{place} has an unknown field {field}{hint}"));
+        reader.add_problem(KEY, format!("{position} has an unknown field {field}{hint}"));
     }
     let name = table.get("name").and_then(scalar).unwrap_or_default();
     if !is_node_name(&name) {
-        reader.problem(
+        reader.add_problem(
             KEY,
-            format!("{place}: name = {name:?} must be 1 to 40 characters from a-z 0-9 _ -"),
+            format!("{position}: name = {name:?} must be 1 to 40 characters from a-z 0-9 _ -"),
         );
     }
     let given = table.get("peer").and_then(scalar).unwrap_or_default();
     let peer = HostPort::parse(&given);
     if peer.is_none() {
-        reader.problem(
+        reader.add_problem(
             KEY,
-            format!("{place}: peer = {given:?} must be host:port, such as 10.0.0.1:7432"),
+            format!("{position}: peer = {given:?} must be host:port, such as 10.0.0.1:7432"),
         );
     }
     let witness = match table.get("witness").map(|value| &value.kind) {
         None => Some(false),
         Some(ValueKind::Boolean(witness)) => Some(*witness),
         Some(_) => {
-            reader.problem(KEY, format!("{place}: witness must be true or false"));
+            reader.add_problem(KEY, format!("{position}: witness must be true or false"));
             None
         }
     };
@@ -215,37 +215,37 @@ fn check_members(reader: &mut Reader, members: &[ClusterMember]) {
     let (mut names, mut peers) = (BTreeSet::new(), BTreeSet::new());
     for member in members {
         if !names.insert(&member.name) {
-            reader.problem(
+            reader.add_problem(
                 "cluster.members",
                 format!("member name \"{}\" is listed twice", member.name),
             );
         }
         if !peers.insert(&member.peer) {
-            reader.problem(
+            reader.add_problem(
                 "cluster.members",
                 format!("peer address \"{}\" is listed twice", member.peer),
             );
         }
     }
     if members.iter().all(|member| member.witness) {
-        reader.problem(
+        reader.add_problem(
             "cluster.members",
             "all members are witnesses; at least one must run PostgreSQL",
         );
     }
 }
 
-fn peer(reader: &mut Reader, own: Option<&ClusterMember>, stranger: bool) -> Option<Listener> {
+fn peer(reader: &mut Reader, own_member: Option<&ClusterMember>, is_unlisted: bool) -> Option<Listener> {
     let listen = listen(reader, "peer.listen", "0.0.0.0:7432")?;
-    let advertise = match (advertise(reader, "peer.advertise"), own) {
-        (Given::Yes(given), _) => given,
-        (Given::Wrong, _) => return None,
-        (Given::No, Some(own)) => own.peer.clone(),
-        (Given::No, None) => match one_address(listen) {
+    let advertise = match (advertise(reader, "peer.advertise"), own_member) {
+        (Advertise::Valid(given), _) => given,
+        (Advertise::Invalid, _) => return None,
+        (Advertise::Unset, Some(own_member)) => own_member.peer.clone(),
+        (Advertise::Unset, None) => match specific_address(listen) {
             Some(address) => address,
-            None if !stranger => return None,
+            None if !is_unlisted => return None,
             None => {
-                reader.problem(
+                reader.add_problem(
                     "peer.advertise",
                     "required key is missing; specify the host:port at which other agents reach this \
                      node, because it is not in cluster.members and listens on all addresses",
@@ -260,9 +260,9 @@ fn peer(reader: &mut Reader, own: Option<&ClusterMember>, stranger: bool) -> Opt
 fn http(reader: &mut Reader, peer: Option<&Listener>) -> Option<Listener> {
     let listen = listen(reader, "http.listen", "0.0.0.0:8008")?;
     let advertise = match advertise(reader, "http.advertise") {
-        Given::Yes(given) => given,
-        Given::Wrong => return None,
-        Given::No => one_address(listen).or_else(|| {
+        Advertise::Valid(given) => given,
+        Advertise::Invalid => return None,
+        Advertise::Unset => specific_address(listen).or_else(|| {
             peer.map(|peer| HostPort {
                 host: peer.advertise.host.clone(),
                 port: listen.port(),
@@ -278,7 +278,7 @@ fn security(reader: &mut Reader) -> Security {
         None | Some("refused") => false,
         Some("accepted") => true,
         Some(_) => {
-            reader.not_allowed("security.plaintext");
+            reader.reject_value("security.plaintext");
             false
         }
     };
@@ -291,9 +291,9 @@ fn security(reader: &mut Reader) -> Security {
         ("security.key", path(reader, "security.key", false)),
     ];
     if secret_file.is_some() && files.iter().any(|(_, file)| file.is_some()) {
-        reader.problem("security.ca", "cannot be combined with security.secret_file");
+        reader.add_problem("security.ca", "cannot be combined with security.secret_file");
     }
-    let pki = all_or_none(reader, files).map(|[ca, certificate, key]| Pki { ca, certificate, key });
+    let pki = all_or_none(reader, files).map(|[ca, certificate, key]| PkiFiles { ca, certificate, key });
     Security {
         secret_file,
         pki,
@@ -308,7 +308,7 @@ fn all_or_none<const N: usize>(
 ) -> Option<[PathBuf; N]> {
     if files.iter().any(|(_, file)| file.is_some()) {
         for (name, _) in files.iter().filter(|(_, file)| file.is_none()) {
-            reader.problem(
+            reader.add_problem(
                 name,
                 "key is missing; this section's TLS files must be set together",
             );
@@ -323,11 +323,11 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     let bin_dir = path(reader, "postgres.bin_dir", false);
     let listen = listen(reader, "postgres.listen", "0.0.0.0:5432");
     let advertise = match (advertise(reader, "postgres.advertise"), listen) {
-        (Given::Yes(given), _) => Some(given),
-        (Given::No, Some(listen)) => {
-            let address = one_address(listen);
+        (Advertise::Valid(given), _) => Some(given),
+        (Advertise::Unset, Some(listen)) => {
+            let address = specific_address(listen);
             if address.is_none() {
-                reader.problem(
+                reader.add_problem(
                     "postgres.advertise",
                     "required key is missing; specify the host:port at which clients and standbys \
                      reach the server, because it listens on all addresses",
@@ -335,21 +335,21 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
             }
             address
         }
-        (Given::Wrong, _) | (Given::No, None) => None,
+        (Advertise::Invalid, _) | (Advertise::Unset, None) => None,
     };
     let socket_dir =
         path(reader, "postgres.socket_dir", false).unwrap_or_else(|| PathBuf::from("/run/pgctl"));
     if socket_dir.as_os_str().len() + SOCKET_NAME_LEN > SOCKET_PATH_MAX {
-        let most = SOCKET_PATH_MAX - SOCKET_NAME_LEN;
-        reader.problem(
+        let max_len = SOCKET_PATH_MAX - SOCKET_NAME_LEN;
+        reader.add_problem(
             "postgres.socket_dir",
-            format!("path is too long for a Unix-domain socket (maximum {most} bytes)"),
+            format!("path is too long for a Unix-domain socket (maximum {max_len} bytes)"),
         );
     }
     let names = server::names(reader);
     let os_user = reader.text("postgres.os_user");
     if os_user.as_deref().is_some_and(str::is_empty) {
-        reader.not_allowed("postgres.os_user");
+        reader.reject_value("postgres.os_user");
     }
     let superuser = role(reader, "postgres.superuser").unwrap_or_else(|| "postgres".to_owned());
     let hba = hba(reader);
@@ -357,10 +357,10 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     for (name, value) in &parameters {
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.');
         if name.is_empty() || !name.chars().all(plain) {
-            reader.problem("postgres.parameters", format!("invalid parameter name {name:?}"));
+            reader.add_problem("postgres.parameters", format!("invalid parameter name {name:?}"));
         }
         if value.contains(['\n', '\r', '\0']) {
-            reader.problem(
+            reader.add_problem(
                 "postgres.parameters",
                 format!("the value of {name} must be on one line"),
             );
@@ -376,7 +376,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
         listen: listen?,
         advertise: advertise?,
         socket_dir,
-        adopt_running: reader.truth("postgres.adopt_running"),
+        adopt_running: reader.boolean("postgres.adopt_running"),
         names,
         os_user,
         superuser,
@@ -395,24 +395,24 @@ fn tablespace_map(reader: &mut Reader) -> BTreeMap<PathBuf, PathBuf> {
     for (from, to) in reader.table("postgres.tablespace_map") {
         let plain = |text: &str| -> Option<PathBuf> {
             let path: PathBuf = Path::new(text).components().collect();
-            let odd = text.contains(['\n', '\r', '\0'])
+            let is_unsafe = text.contains(['\n', '\r', '\0'])
                 || path.components().any(|part| part == Component::ParentDir);
-            (path.is_absolute() && path.file_name().is_some() && !odd).then_some(path)
+            (path.is_absolute() && path.file_name().is_some() && !is_unsafe).then_some(path)
         };
         match (plain(&from), plain(&to)) {
             (Some(from), Some(to)) => {
                 map.insert(from, to);
             }
-            _ => reader.problem(
+            _ => reader.add_problem(
                 "postgres.tablespace_map",
                 format!("{from:?} = {to:?}: both must be absolute paths below the root, without `..`"),
             ),
         }
     }
-    let mut places: Vec<&PathBuf> = map.values().collect();
-    places.sort();
-    if places.windows(2).any(|two| two[1].starts_with(two[0])) {
-        reader.problem(
+    let mut target_dirs: Vec<&PathBuf> = map.values().collect();
+    target_dirs.sort();
+    if target_dirs.windows(2).any(|two| two[1].starts_with(two[0])) {
+        reader.add_problem(
             "postgres.tablespace_map",
             "tablespace directories cannot be identical or nested",
         );
@@ -439,12 +439,12 @@ fn hba(reader: &mut Reader) -> Vec<String> {
         .contains(&kind);
         let fields = text.split_whitespace().count();
         if text.contains(['\n', '\r']) || !(known || text.starts_with('#')) || (known && fields < 4) {
-            let place = index + 1;
+            let position = index + 1;
             let text = agent_core::redact::text(text);
-            reader.problem(
+            reader.add_problem(
                 "postgres.hba",
                 format!(
-                    "invalid pg_hba.conf entry {text:?} at position {place}; expected an entry such as \
+                    "invalid pg_hba.conf entry {text:?} at position {position}; expected an entry such as \
                  \"host all all 10.0.0.0/8 scram-sha-256\""
                 ),
             );
@@ -458,9 +458,9 @@ fn hba(reader: &mut Reader) -> Vec<String> {
 /// Reads and validates a database role name.
 fn role(reader: &mut Reader, key: &str) -> Option<String> {
     let role = reader.text(key);
-    let wrong = |role: &str| role.is_empty() || role.len() > 63 || role.chars().any(char::is_control);
-    if role.as_deref().is_some_and(wrong) {
-        reader.not_allowed(key);
+    let is_invalid = |role: &str| role.is_empty() || role.len() > 63 || role.chars().any(char::is_control);
+    if role.as_deref().is_some_and(is_invalid) {
+        reader.reject_value(key);
     }
     role
 }
@@ -471,14 +471,14 @@ fn bootstrap(reader: &mut Reader) -> Settings {
         let key = format!("bootstrap.{}", setting.name);
         let Some(text) = reader.scalar(&key) else { continue };
         // Validate each value against the defaults, so that every invalid value is reported and not just the first.
-        let mut alone = Settings::default();
-        match alone.assign(setting.name, &text).map(|()| alone.validate()) {
-            Err(AssignError::BadValue { reason, .. }) => reader.problem(&key, reason),
-            Err(_) => reader.not_allowed(&key),
+        let mut isolated = Settings::default();
+        match isolated.assign(setting.name, &text).map(|()| isolated.validate()) {
+            Err(AssignError::BadValue { reason, .. }) => reader.add_problem(&key, reason),
+            Err(_) => reader.reject_value(&key),
             Ok(Err(SettingsError::OutOfRange {
-                key: range_of, range, ..
-            })) if range_of == setting.name => {
-                reader.problem(&key, format!("must be {range}"));
+                key: range_key, range, ..
+            })) if range_key == setting.name => {
+                reader.add_problem(&key, format!("must be {range}"));
             }
             Ok(Ok(()) | Err(_)) => {
                 // This cannot fail: the same assignment succeeded above, and parsing does not depend on other values.
@@ -487,7 +487,7 @@ fn bootstrap(reader: &mut Reader) -> Settings {
         }
     }
     for broken in settings.timing.check().into_iter().filter(|check| !check.holds) {
-        reader.problem(
+        reader.add_problem(
             "bootstrap.timing",
             format!(
                 "{}: {}; choose a profile (lan-fastest, lan-fast, default, wan) or raise promise_ms",
@@ -502,13 +502,13 @@ fn log(reader: &mut Reader) -> Option<Log> {
     let level = reader.text("log.level").unwrap_or_else(|| "info".to_owned());
     let directives = level.contains('=') && tracing_subscriber::EnvFilter::try_new(&level).is_ok();
     if !directives && !["error", "warn", "info", "debug", "trace"].contains(&level.as_str()) {
-        reader.not_allowed("log.level");
+        reader.reject_value("log.level");
     }
     let format = match reader.text("log.format").as_deref() {
         None | Some("text") => Some(LogFormat::Text),
         Some("json") => Some(LogFormat::Json),
         Some(_) => {
-            reader.not_allowed("log.format");
+            reader.reject_value("log.format");
             None
         }
     };
@@ -525,11 +525,11 @@ pub(super) fn path(reader: &mut Reader, key: &str, required: bool) -> Option<Pat
         reader.text(key)
     }?;
     let path = PathBuf::from(&text);
-    let climbs = path
+    let has_parent_component = path
         .components()
         .any(|part| part == std::path::Component::ParentDir);
-    if !path.is_absolute() || climbs || text.contains(['\n', '\0', '\'']) {
-        reader.problem(
+    if !path.is_absolute() || has_parent_component || text.contains(['\n', '\0', '\'']) {
+        reader.add_problem(
             key,
             "must be an absolute path, without \"..\", quotes or line breaks",
         );
@@ -539,7 +539,7 @@ pub(super) fn path(reader: &mut Reader, key: &str, required: bool) -> Option<Pat
 }
 
 fn listen(reader: &mut Reader, key: &str, default: &str) -> Option<SocketAddr> {
-    let text = if reader.is_given(key) {
+    let text = if reader.is_set(key) {
         reader.text(key)?
     } else {
         default.to_owned()
@@ -547,7 +547,7 @@ fn listen(reader: &mut Reader, key: &str, default: &str) -> Option<SocketAddr> {
     match text.parse::<SocketAddr>() {
         Ok(address) if address.port() > 0 => Some(address),
         _ => {
-            reader.problem(
+            reader.add_problem(
                 key,
                 format!("must be IP:port, such as {default} (0.0.0.0 for all addresses)"),
             );
@@ -556,32 +556,32 @@ fn listen(reader: &mut Reader, key: &str, default: &str) -> Option<SocketAddr> {
     }
 }
 
-enum Given {
-    Yes(HostPort),
-    No,
-    Wrong,
+enum Advertise {
+    Valid(HostPort),
+    Unset,
+    Invalid,
 }
 
-fn advertise(reader: &mut Reader, key: &str) -> Given {
-    if !reader.is_given(key) {
-        return Given::No;
+fn advertise(reader: &mut Reader, key: &str) -> Advertise {
+    if !reader.is_set(key) {
+        return Advertise::Unset;
     }
     let Some(text) = reader.text(key) else {
-        return Given::Wrong;
+        return Advertise::Invalid;
     };
     match HostPort::parse(&text) {
-        Some(given) if !matches!(given.host.as_str(), "0.0.0.0" | "::" | "*") => Given::Yes(given),
+        Some(given) if !matches!(given.host.as_str(), "0.0.0.0" | "::" | "*") => Advertise::Valid(given),
         _ => {
-            reader.problem(
+            reader.add_problem(
                 key,
                 "must be the host:port at which other hosts reach this node, such as 10.0.0.1:5432",
             );
-            Given::Wrong
+            Advertise::Invalid
         }
     }
 }
 
-fn one_address(listen: SocketAddr) -> Option<HostPort> {
+fn specific_address(listen: SocketAddr) -> Option<HostPort> {
     (!listen.ip().is_unspecified()).then(|| HostPort {
         host: listen.ip().to_string(),
         port: listen.port(),

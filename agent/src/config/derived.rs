@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_win_over_the_environment_and_that_over_the_file() {
+    fn changes_override_environment_and_file() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(
             &file,

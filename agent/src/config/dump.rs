@@ -1,8 +1,8 @@
 //! Formats the effective configuration for `--dump-config`.
 
 use super::model::{LogFormat, NodeConfig};
-use super::{archive, fencing, neighbours};
-use agent_core::cluster::{OtherSite, SETTING_KEYS};
+use super::{archive, fencing, integrations};
+use agent_core::cluster::{SourceSite, SETTING_KEYS};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ pub(super) fn dump(config: &NodeConfig, origins: &BTreeMap<String, String>) -> S
 }
 
 /// Formats the source cluster's connection string without its password.
-fn shown_site(site: &OtherSite) -> String {
+fn source_conninfo(site: &SourceSite) -> String {
     let list =
         |part: fn(&(String, u16)) -> String| site.servers.iter().map(part).collect::<Vec<_>>().join(",");
     let (hosts, ports) = (
@@ -105,7 +105,7 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
                     .cluster
                     .follows
                     .as_ref()
-                    .map(shown_site)
+                    .map(source_conninfo)
                     .unwrap_or_default(),
             ),
         ),
@@ -193,10 +193,10 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
                 .as_deref()
                 .map(|dir| ("postgres.wal_dir", path(dir))),
         );
-        let shown = |path: &PathBuf| path.display().to_string();
-        let moved = postgres.tablespace_map.iter();
-        let moved = moved.map(|(from, to)| (shown(from), shown(to))).collect();
-        values.push(("postgres.tablespace_map", table(&moved)));
+        let path_string = |path: &PathBuf| path.display().to_string();
+        let mappings = postgres.tablespace_map.iter();
+        let mappings = mappings.map(|(from, to)| (path_string(from), path_string(to))).collect();
+        values.push(("postgres.tablespace_map", table(&mappings)));
     }
     values.push(("fencing.kernel_lease", text(config.fencing.kernel_lease.name())));
     values.push(("fencing.watchdog", text(config.fencing.watchdog.name())));
@@ -207,21 +207,21 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
         "fencing.suspend_s",
         toml::Value::Integer(config.fencing.suspend.as_secs().cast_signed()),
     ));
-    values.push(("fencing.devices", fencing::shown(&config.fencing.devices)));
-    values.push(("archive.repositories", archive::shown(&config.repositories)));
+    values.push(("fencing.devices", fencing::to_toml(&config.fencing.devices)));
+    values.push(("archive.repositories", archive::to_toml(&config.repositories)));
     values.extend(
         config
             .rollout_role
             .as_deref()
             .map(|role| ("rollout.role", text(role))),
     );
-    values.push(("hooks.run", neighbours::shown_hooks(&config.hooks)));
+    values.push(("hooks.run", integrations::hooks_to_toml(&config.hooks)));
     if let Some(addresses) = &config.addresses {
         let all = addresses.all.iter().map(|address| text(&address.to_string()));
         values.push(("address.primary", toml::Value::Array(all.collect())));
         values.push(("address.interface", text(&addresses.interface)));
     }
-    values.push(("poolers.pgbouncer", neighbours::shown_poolers(&config.poolers)));
+    values.push(("poolers.pgbouncer", integrations::poolers_to_toml(&config.poolers)));
     values.push(("log.level", text(&config.log.level)));
     let format = match config.log.format {
         LogFormat::Text => "text",
@@ -246,6 +246,6 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
 }
 
 #[cfg(test)]
-pub(super) fn keys_shown(config: &NodeConfig) -> Vec<String> {
+pub(super) fn dumped_keys(config: &NodeConfig) -> Vec<String> {
     effective(config).into_iter().map(|(key, _)| key).collect()
 }

@@ -1,6 +1,6 @@
 //! Parses the `[fencing]` section: the kernel lease, the watchdog, suspension and STONITH devices.
 
-use super::nearest;
+use super::closest_match;
 use super::reader::{Reader, scalar};
 use super::{FenceDevice, FenceMethod, FencePolicy, Fencing, HttpCall, is_secret};
 use ::config::{Value, ValueKind};
@@ -38,7 +38,7 @@ pub(super) fn fencing(reader: &mut Reader) -> Fencing {
         None => 1,
         Some(Ok(seconds)) if (1..=60).contains(&seconds) => seconds,
         Some(_) => {
-            reader.not_allowed("fencing.watchdog_timeout_s");
+            reader.reject_value("fencing.watchdog_timeout_s");
             1
         }
     };
@@ -49,7 +49,7 @@ pub(super) fn fencing(reader: &mut Reader) -> Fencing {
         None => 10,
         Some(Ok(seconds)) if seconds <= 60 => seconds,
         Some(_) => {
-            reader.not_allowed("fencing.suspend_s");
+            reader.reject_value("fencing.suspend_s");
             0
         }
     };
@@ -58,7 +58,7 @@ pub(super) fn fencing(reader: &mut Reader) -> Fencing {
     for (index, entry) in entries.iter().enumerate() {
         match device(entry) {
             Ok(device) => devices.push(device),
-            Err(what) => reader.problem(DEVICES, format!("entry {}: {what}", index + 1)),
+            Err(error) => reader.add_problem(DEVICES, format!("entry {}: {error}", index + 1)),
         }
     }
     Fencing {
@@ -75,7 +75,7 @@ fn policy(reader: &mut Reader, key: &'static str) -> Option<FencePolicy> {
     let given = reader.text(key)?;
     let policy = FencePolicy::ALL.into_iter().find(|policy| policy.name() == given);
     if policy.is_none() {
-        reader.not_allowed(key);
+        reader.reject_value(key);
     }
     policy
 }
@@ -90,11 +90,11 @@ fn device(entry: &Value) -> Result<FenceDevice, String> {
         .iter()
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
-    known(&fields, &FIELDS)?;
+    reject_unknown_fields(&fields, &FIELDS)?;
     let node =
         text(&fields, "node")?.ok_or("node is missing; specify the node that this device powers off")?;
     let delay = seconds(&fields, "delay_s", 0, DELAY_MAX)?.unwrap_or(0);
-    let options = texts(&fields, "options")?;
+    let options = string_table(&fields, "options")?;
     let method = match (text(&fields, "agent")?, fields.get("command"), fields.get("http")) {
         (Some(program), None, None) => FenceMethod::Agent {
             program: absolute("agent", &program)?,
@@ -145,7 +145,7 @@ fn http_call(value: &Value) -> Result<HttpCall, String> {
         .iter()
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
-    known(&fields, &HTTP_FIELDS)?;
+    reject_unknown_fields(&fields, &HTTP_FIELDS)?;
     let method = text(&fields, "method")?.unwrap_or_else(|| "POST".to_owned());
     if !["GET", "POST", "PUT", "PATCH", "DELETE"].contains(&method.as_str()) {
         return Err("http.method must be GET, POST, PUT, PATCH or DELETE".to_owned());
@@ -171,7 +171,7 @@ fn http_call(value: &Value) -> Result<HttpCall, String> {
         status_url,
         status_expect: code("status_expect")?,
         status_contains: text(&fields, "status_contains")?,
-        headers: texts(&fields, "headers")?,
+        headers: string_table(&fields, "headers")?,
     })
 }
 
@@ -190,11 +190,11 @@ fn url(fields: &Table, key: &str) -> Result<String, String> {
     }
 }
 
-pub(super) fn known(fields: &Table, allowed: &[&'static str]) -> Result<(), String> {
+pub(super) fn reject_unknown_fields(fields: &Table, allowed: &[&'static str]) -> Result<(), String> {
     match fields.keys().find(|field| !allowed.contains(&field.as_str())) {
         None => Ok(()),
         Some(field) => {
-            let hint = nearest(field, allowed.iter().copied())
+            let hint = closest_match(field, allowed.iter().copied())
                 .map(|near| format!("; did you mean {near}?"))
                 .unwrap_or_default();
             Err(format!("unrecognized field {field:?}{hint}"))
@@ -224,7 +224,7 @@ pub(super) fn seconds(fields: &Table, key: &str, min: u64, max: u64) -> Result<O
     }
 }
 
-fn texts(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, String> {
+fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, String> {
     let table = match fields.get(key).map(|value| &value.kind) {
         None => return Ok(BTreeMap::new()),
         Some(ValueKind::Table(table)) => table,
@@ -257,51 +257,51 @@ pub(super) fn absolute(key: &str, program: &str) -> Result<PathBuf, String> {
 }
 
 /// Formats the devices for `--dump-config`, with possible secrets redacted.
-pub(super) fn shown(devices: &[FenceDevice]) -> toml::Value {
-    let words = |text: &str| toml::Value::String(text.to_owned());
-    let secretless = |table: &BTreeMap<String, String>| {
-        let shown = table.iter().map(|(name, value)| {
+pub(super) fn to_toml(devices: &[FenceDevice]) -> toml::Value {
+    let toml_string = |text: &str| toml::Value::String(text.to_owned());
+    let redacted = |table: &BTreeMap<String, String>| {
+        let masked = table.iter().map(|(name, value)| {
             let value = if is_secret(name) {
                 agent_core::redact::MASK
             } else {
                 value
             };
-            (name.clone(), words(value))
+            (name.clone(), toml_string(value))
         });
-        toml::Value::Table(shown.collect())
+        toml::Value::Table(masked.collect())
     };
     let entries = devices.iter().map(|device| {
         let mut entry = toml::Table::new();
-        entry.insert("node".to_owned(), words(&device.node));
+        entry.insert("node".to_owned(), toml_string(&device.node));
         let delay = i64::try_from(device.delay.as_secs()).unwrap_or_default();
         entry.insert("delay_s".to_owned(), toml::Value::Integer(delay));
         match &device.method {
             FenceMethod::Agent { program, options } => {
-                entry.insert("agent".to_owned(), words(&program.display().to_string()));
-                entry.insert("options".to_owned(), secretless(options));
+                entry.insert("agent".to_owned(), toml_string(&program.display().to_string()));
+                entry.insert("options".to_owned(), redacted(options));
             }
             FenceMethod::Command { program, arguments } => {
-                let mut list = vec![words(&program.display().to_string())];
-                list.extend(arguments.iter().map(|word| words(word)));
+                let mut list = vec![toml_string(&program.display().to_string())];
+                list.extend(arguments.iter().map(|word| toml_string(word)));
                 entry.insert("command".to_owned(), toml::Value::Array(list));
             }
             FenceMethod::Http(call) => {
                 let mut http = toml::Table::new();
-                http.insert("method".to_owned(), words(&call.method));
-                http.insert("url".to_owned(), words(&call.url));
+                http.insert("method".to_owned(), toml_string(&call.method));
+                http.insert("url".to_owned(), toml_string(&call.url));
                 http.insert("expect".to_owned(), toml::Value::Integer(call.expect.into()));
-                http.insert("status_url".to_owned(), words(&call.status_url));
+                http.insert("status_url".to_owned(), toml_string(&call.status_url));
                 http.insert(
                     "status_expect".to_owned(),
                     toml::Value::Integer(call.status_expect.into()),
                 );
                 if let Some(text) = &call.status_contains {
-                    http.insert("status_contains".to_owned(), words(text));
+                    http.insert("status_contains".to_owned(), toml_string(text));
                 }
                 if let Some(file) = &call.ca_file {
-                    http.insert("ca_file".to_owned(), words(&file.display().to_string()));
+                    http.insert("ca_file".to_owned(), toml_string(&file.display().to_string()));
                 }
-                http.insert("headers".to_owned(), secretless(&call.headers));
+                http.insert("headers".to_owned(), redacted(&call.headers));
                 entry.insert("http".to_owned(), toml::Value::Table(http));
             }
         }
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
     use crate::config::{ConfigError, Loaded, parse};
 
-    const REST: &str = r#"
+    const BASE_CONFIG: &str = r#"
 [node]
 name = "n1"
 state_dir = "/var/lib/pgctl"
@@ -328,17 +328,17 @@ listen = "10.0.0.1:5432"
 "#;
 
     fn read(fencing: &str) -> Result<Loaded, ConfigError> {
-        parse("node.toml", &format!("{REST}{fencing}"), [])
+        parse("node.toml", &format!("{BASE_CONFIG}{fencing}"), [])
     }
 
     #[track_caller]
-    fn refused(fencing: &str, word: &str) {
+    fn assert_rejected(fencing: &str, word: &str) {
         let error = read(fencing).expect_err(fencing).to_string();
         assert!(error.contains(word), "{error}");
         assert!(!error.contains("hunter2"), "the error leaks a secret: {error}");
     }
 
-    const THREE: &str = r#"
+    const THREE_DEVICES: &str = r#"
 [[fencing.devices]]
 node = "n1"
 delay_s = 5
@@ -357,8 +357,8 @@ headers = { Authorization = "Bearer hunter2" }
 "#;
 
     #[test]
-    fn the_three_kinds_of_devices_are_read() {
-        let fencing = read(THREE).expect("valid").config.fencing;
+    fn parses_all_three_device_kinds() {
+        let fencing = read(THREE_DEVICES).expect("valid").config.fencing;
         assert_eq!(fencing.watchdog, FencePolicy::Off);
         let [agent, command, http] = &fencing.devices[..] else {
             panic!("three devices: {fencing:?}");
@@ -387,8 +387,8 @@ headers = { Authorization = "Bearer hunter2" }
     }
 
     #[test]
-    fn secrets_are_in_no_dump_and_in_no_log() {
-        let loaded = read(THREE).expect("valid");
+    fn dump_and_debug_output_omit_secrets() {
+        let loaded = read(THREE_DEVICES).expect("valid");
         let dump = loaded.dump().replace(agent_core::redact::MASK, "x");
         assert!(
             !dump.contains("hunter2") && dump.contains("fence_ipmilan"),
@@ -400,9 +400,9 @@ headers = { Authorization = "Bearer hunter2" }
     }
 
     #[test]
-    fn a_file_with_devices_that_everybody_can_read_is_warned_of() {
+    fn warns_about_world_readable_device_secrets() {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        std::fs::write(file.path(), format!("{REST}{THREE}")).expect("written");
+        std::fs::write(file.path(), format!("{BASE_CONFIG}{THREE_DEVICES}")).expect("written");
         let warned = |mode| {
             use std::os::unix::fs::PermissionsExt;
             std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(mode))
@@ -415,47 +415,47 @@ headers = { Authorization = "Bearer hunter2" }
     }
 
     #[test]
-    fn devices_that_make_no_sense_are_refused() {
+    fn rejects_invalid_devices() {
         let device = |rest: &str| format!("[[fencing.devices]]\n{rest}\n");
-        refused(&device("agent = \"/x\""), "node is missing");
-        refused(&device("node = \"n2\""), "exactly one of agent, command and http");
-        refused(
+        assert_rejected(&device("agent = \"/x\""), "node is missing");
+        assert_rejected(&device("node = \"n2\""), "exactly one of agent, command and http");
+        assert_rejected(
             &device("node = \"n2\"\nagent = \"/x\"\ncommand = [\"/y\"]"),
             "exactly one of",
         );
-        refused(&device("node = \"n2\"\nagent = \"fence_x\""), "absolute path");
-        refused(&device("node = \"n2\"\nagent = \"/x\"\ndelay_s = 61"), "0 to 60");
-        refused(
+        assert_rejected(&device("node = \"n2\"\nagent = \"fence_x\""), "absolute path");
+        assert_rejected(&device("node = \"n2\"\nagent = \"/x\"\ndelay_s = 61"), "0 to 60");
+        assert_rejected(
             &device("node = \"n2\"\nagent = \"/x\"\noption = {}"),
             "did you mean options?",
         );
-        refused(
+        assert_rejected(
             &device(
                 "node = \"n2\"\nagent = \"/x\"\noptions = { action = \"reboot\", password = \"hunter2\" }",
             ),
             "action is reserved",
         );
-        refused(&device("node = \"n2\"\ncommand = []"), "begin with a program");
+        assert_rejected(&device("node = \"n2\"\ncommand = []"), "begin with a program");
         let http = |url: &str| {
             device(&format!(
                 "node = \"n2\"\nhttp = {{ url = \"{url}\", status_url = \"http://x/\" }}"
             ))
         };
-        refused(&http("https://x/off\", ca_file = \"ca.crt"), "absolute path");
-        refused(&http("https://x/off\", ca_file = \"/ca.crt"), "requires https://");
-        refused(&http("http://user:hunter@x/off"), "put credentials in headers");
-        refused(&http("x/off"), "must be http://");
+        assert_rejected(&http("https://x/off\", ca_file = \"ca.crt"), "absolute path");
+        assert_rejected(&http("https://x/off\", ca_file = \"/ca.crt"), "requires https://");
+        assert_rejected(&http("http://user:hunter@x/off"), "put credentials in headers");
+        assert_rejected(&http("x/off"), "must be http://");
     }
 
     #[test]
-    fn the_watchdog_is_checked_and_its_arithmetic_shown() {
+    fn validates_watchdog_and_reports_its_timing() {
         let on = read("[fencing]\nwatchdog = \"required\"\n").expect("valid");
         assert!(on.summary().contains("watchdog: "), "{}", on.summary());
         let off = read("").expect("valid");
         assert!(!off.summary().contains("watchdog:"), "{}", off.summary());
-        refused("[fencing]\nwatchdog = \"maybe\"\n", "off, automatic or required");
-        refused("[fencing]\nwatchdog_timeout_s = 0\n", "1 to 60");
-        refused("[fencing]\nwatchdog_device = \"watchdog\"\n", "absolute path");
+        assert_rejected("[fencing]\nwatchdog = \"maybe\"\n", "off, automatic or required");
+        assert_rejected("[fencing]\nwatchdog_timeout_s = 0\n", "1 to 60");
+        assert_rejected("[fencing]\nwatchdog_device = \"watchdog\"\n", "absolute path");
         let short = "[fencing]\nwatchdog = \"automatic\"\n[bootstrap]\ntiming = \"lan-fast\"\n";
         let warned = read(short).expect("valid").warnings;
         assert!(

@@ -385,22 +385,22 @@ const KEYS: &[(&str, &str, &str, &str)] = &[
 /// Returns every key, in documentation order.
 pub(super) fn all() -> Vec<Key> {
     let defaults = Settings::default();
-    let own = KEYS.iter().map(|(name, allowed, default, doc)| Key {
+    let node_keys = KEYS.iter().map(|(name, allowed, default, doc)| Key {
         name: (*name).to_owned(),
         allowed: (*allowed).to_owned(),
         default: (*default).to_owned(),
         doc: (*doc).to_owned(),
     });
-    let cluster = SETTING_KEYS.iter().map(|setting| Key {
+    let bootstrap_keys = SETTING_KEYS.iter().map(|setting| Key {
         name: format!("bootstrap.{}", setting.name),
         allowed: setting.allowed.to_owned(),
         default: setting.value(&defaults),
         doc: setting.doc.to_owned(),
     });
-    own.chain(cluster).collect()
+    node_keys.chain(bootstrap_keys).collect()
 }
 
 /// The environment variable that overrides `key`.
-pub(super) fn variable(key: &str) -> String {
+pub(super) fn variable_name(key: &str) -> String {
     format!("PGCTL_{}", key.replace('.', "__").to_ascii_uppercase())
 }

@@ -6,13 +6,13 @@
 mod archive;
 mod build;
 mod ca_file;
-mod contradictions;
+mod cross_checks;
 mod derived;
 mod dump;
 mod fencing;
 mod keys;
 mod model;
-mod neighbours;
+mod integrations;
 mod pooler;
 mod problem;
 mod reader;
@@ -22,22 +22,22 @@ mod server;
 pub mod successor;
 
 #[cfg(test)]
-mod odd_text_tests;
+mod fuzz_tests;
 #[cfg(test)]
 mod tests;
 
 pub use agent_fencing::{FenceDevice, FenceMethod, FencePolicy, HttpCall, is_secret, load_ca_file};
 pub use agent_ports::host_port::HostPort;
-pub use agent_ports::nearest::nearest;
+pub use agent_ports::suggest::closest_match;
 pub use derived::with_changes;
 pub use model::{
     Cluster, ClusterMember, Fencing, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security,
 };
-pub use neighbours::Hook;
+pub use integrations::Hook;
 pub use problem::{ConfigError, Problem};
 pub use reference::reference;
 
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use reader::Reader;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -68,7 +68,7 @@ impl Loaded {
     pub fn summary(&self) -> String {
         let mut lines = vec![format!("the configuration of {} is valid", self.config.node.name)];
         lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
-        let promise = Span(self.config.bootstrap.timing.promise());
+        let promise = HumanDuration(self.config.bootstrap.timing.promise());
         lines.push(format!("timing: OK; with the [bootstrap] settings, failover starts about {promise} after the primary is lost"));
         if self.config.fencing.watchdog != FencePolicy::Off {
             let timeout = self.config.fencing.watchdog_timeout_s;
@@ -113,8 +113,8 @@ pub fn load(
 
 fn is_mount_point(path: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    let above = path.parent().and_then(device);
-    device(path).zip(above).is_some_and(|(here, above)| here != above)
+    let parent_device = path.parent().and_then(device);
+    device(path).zip(parent_device).is_some_and(|(path_device, parent_device)| path_device != parent_device)
 }
 
 /// Like [`load`], but parses `text`. `file` is the name to use in messages.

@@ -1,14 +1,14 @@
 //! The validated configuration that the rest of the agent uses.
 
-use crate::neighbours::Addresses;
-use agent_core::cluster::{OtherSite, Settings};
+use crate::integrations::Addresses;
+use agent_core::cluster::{SourceSite, Settings};
 use agent_fencing::{FenceDevice, FencePolicy};
 use agent_ports::host_port::HostPort;
 use repository::RepositoryConfig;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use trust::Pki;
+use trust::PkiFiles;
 
 /// A node's validated configuration.
 #[derive(Debug, Clone, PartialEq)]
@@ -75,7 +75,7 @@ pub struct Cluster {
     /// The distances to the ports of the clusters that this one has replaced, the most recent one first.
     pub forward_port_offsets: Vec<u16>,
     /// The source cluster, if this cluster is bootstrapped as a standby cluster.
-    pub follows: Option<OtherSite>,
+    pub follows: Option<SourceSite>,
 }
 
 /// One entry of `cluster.members`.
@@ -103,7 +103,7 @@ pub struct Security {
     /// The file with the cluster secret. Without it or `pki`, any client that reaches the port has full access.
     pub secret_file: Option<PathBuf>,
     /// The operator's own CA and certificate, as an alternative to the secret.
-    pub pki: Option<Pki>,
+    pub pki: Option<PkiFiles>,
     /// Whether unauthenticated clients are also accepted.
     pub plaintext: bool,
 }

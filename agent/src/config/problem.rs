@@ -35,7 +35,7 @@ pub enum ConfigError {
     #[error("{file} is not valid TOML: {detail}")]
     Syntax { file: String, detail: String },
     /// The file has invalid or missing values. All of them are listed.
-    #[error("{} in the configuration:\n{}", counted(problems), listed(problems))]
+    #[error("{} in the configuration:\n{}", format_count(problems), format_list(problems))]
     Invalid { problems: Vec<Problem> },
 }
 
@@ -44,7 +44,7 @@ impl ConfigError {
     pub const EXIT_CODE: u8 = 64;
 }
 
-fn counted(problems: &[Problem]) -> String {
+fn format_count(problems: &[Problem]) -> String {
     if problems.len() == 1 {
         "1 error".to_owned()
     } else {
@@ -52,7 +52,7 @@ fn counted(problems: &[Problem]) -> String {
     }
 }
 
-fn listed(problems: &[Problem]) -> String {
+fn format_list(problems: &[Problem]) -> String {
     let lines: Vec<String> = problems.iter().map(|problem| format!("  {problem}")).collect();
     lines.join("\n")
 }

@@ -1,7 +1,7 @@
 //! Reads typed values from the file and the environment, and collects all problems instead of stopping at the first.
 
 use super::keys::{self, Key};
-use super::{ConfigError, Problem, nearest};
+use super::{ConfigError, Problem, closest_match};
 use ::config::{Config, Environment, File, FileFormat, Source, Value, ValueKind};
 use agent_core::redact;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ impl Reader {
             sections: Vec::new(),
             problems: Vec::new(),
         };
-        let overrides = reader.own_variables(environment);
+        let overrides = reader.config_variables(environment);
         let source = Environment::with_prefix("PGCTL")
             .prefix_separator("_")
             .separator("__")
@@ -47,24 +47,24 @@ impl Reader {
             .map_err(syntax)?;
         for (section, value) in merged.collect().map_err(syntax)? {
             reader.sections.push(section.clone());
-            reader.take_in(section, value);
+            reader.insert_value(section, value);
         }
         Ok(reader)
     }
 
     /// Returns the variables of the form `PGCTL_SECTION__KEY`. Records a problem for a known key written with single
     /// underscores.
-    fn own_variables(
+    fn config_variables(
         &mut self,
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> ::config::Map<String, String> {
-        let mut own = ::config::Map::new();
+        let mut overrides = ::config::Map::new();
         for (name, value) in environment {
             let Some(rest) = name.strip_prefix("PGCTL_") else {
                 continue;
             };
             if rest.contains("__") {
-                own.insert(name, value);
+                overrides.insert(name, value);
             } else if let Some(key) = self
                 .known
                 .iter()
@@ -72,25 +72,25 @@ impl Reader {
             {
                 let text = format!(
                     "separate the section and key with two underscores: {}",
-                    keys::variable(&key.name)
+                    keys::variable_name(&key.name)
                 );
                 self.problems.push(Problem {
                     origin: "environment".to_owned(),
                     key: name,
-                    value: Some(redact_given(&key.name, &value)),
+                    value: Some(redact_input(&key.name, &value)),
                     text,
                 });
             }
         }
-        own
+        overrides
     }
 
-    fn take_in(&mut self, key: String, value: Value) {
-        if self.known.iter().any(|known| known.name == key) && !self.splits_further(&key, &value) {
+    fn insert_value(&mut self, key: String, value: Value) {
+        if self.known.iter().any(|known| known.name == key) && !self.has_subkeys(&key, &value) {
             let redacted = has_placeholder(&value);
             self.values.insert(key.clone(), value);
             if redacted {
-                self.problem(
+                self.add_problem(
                     &key,
                     "contains the placeholder <redacted>; specify the secret instead",
                 );
@@ -101,24 +101,24 @@ impl Reader {
         match value.kind {
             ValueKind::Table(table) if !table.is_empty() => {
                 for (name, inner) in table {
-                    self.take_in(format!("{prefix}{name}"), inner);
+                    self.insert_value(format!("{prefix}{name}"), inner);
                 }
             }
             ValueKind::Table(_) if self.known.iter().any(|known| known.name.starts_with(&prefix)) => {}
-            _ => self.unknown(&key, &value),
+            _ => self.reject_unknown_key(&key, &value),
         }
     }
 
     /// Returns whether `value` is a table of separate keys. `bootstrap.timing` can be either a single value or such a
     /// table.
-    fn splits_further(&self, key: &str, value: &Value) -> bool {
+    fn has_subkeys(&self, key: &str, value: &Value) -> bool {
         let prefix = format!("{key}.");
         matches!(value.kind, ValueKind::Table(_))
             && self.known.iter().any(|known| known.name.starts_with(&prefix))
     }
 
-    fn unknown(&mut self, key: &str, value: &Value) {
-        let text = match nearest(key, self.known.iter().map(|known| known.name.as_str())) {
+    fn reject_unknown_key(&mut self, key: &str, value: &Value) {
+        let text = match closest_match(key, self.known.iter().map(|known| known.name.as_str())) {
             Some(near) => format!("unrecognized key; did you mean {near}?"),
             None => "unrecognized key; see docs/config.md for valid keys".to_owned(),
         };
@@ -133,7 +133,7 @@ impl Reader {
 
     fn origin_of(&self, key: &str, value: &Value) -> String {
         if value.origin() == Some(ENVIRONMENT) {
-            keys::variable(key)
+            keys::variable_name(key)
         } else {
             self.file.clone()
         }
@@ -145,15 +145,15 @@ impl Reader {
     }
 
     /// Returns whether `key` is set.
-    pub(super) fn is_given(&self, key: &str) -> bool {
+    pub(super) fn is_set(&self, key: &str) -> bool {
         self.values.contains_key(key)
     }
 
     /// Records that the value of `key` is invalid or missing.
-    pub(super) fn problem(&mut self, key: &str, text: impl Into<String>) {
+    pub(super) fn add_problem(&mut self, key: &str, text: impl Into<String>) {
         let given = self.values.get(key);
         let origin = given.map_or_else(|| self.file.clone(), |value| self.origin_of(key, value));
-        let value = given.map(|value| shown(key, value));
+        let value = given.map(|value| display_value(key, value));
         self.problems.push(Problem {
             origin,
             key: key.to_owned(),
@@ -163,13 +163,13 @@ impl Reader {
     }
 
     /// Records that the value of `key` is invalid, quoting the valid values from the key table.
-    pub(super) fn not_allowed(&mut self, key: &str) {
+    pub(super) fn reject_value(&mut self, key: &str) {
         let allowed = self
             .known
             .iter()
             .find(|known| known.name == key)
             .map(|known| known.allowed.clone());
-        self.problem(key, format!("must be {}", allowed.unwrap_or_default()));
+        self.add_problem(key, format!("must be {}", allowed.unwrap_or_default()));
     }
 
     /// Reads a string. Numbers and Booleans are accepted only from the environment, where every value is a string.
@@ -177,7 +177,7 @@ impl Reader {
         match &self.values.get(key)?.kind {
             ValueKind::String(text) => Some(text.clone()),
             _ => {
-                self.not_allowed(key);
+                self.reject_value(key);
                 None
             }
         }
@@ -185,13 +185,13 @@ impl Reader {
 
     /// Reads a string, and records a problem if it is missing.
     pub(super) fn required(&mut self, key: &str) -> Option<String> {
-        if !self.is_given(key) {
+        if !self.is_set(key) {
             let allowed = self
                 .known
                 .iter()
                 .find(|known| known.name == key)
                 .map(|known| known.allowed.clone());
-            self.problem(
+            self.add_problem(
                 key,
                 format!("required key is missing; specify {}", allowed.unwrap_or_default()),
             );
@@ -205,20 +205,20 @@ impl Reader {
         let value = self.values.get(key)?;
         let text = scalar(value);
         if text.is_none() {
-            self.not_allowed(key);
+            self.reject_value(key);
         }
         text
     }
 
     /// Reads a Boolean. The default is false.
-    pub(super) fn truth(&mut self, key: &str) -> bool {
+    pub(super) fn boolean(&mut self, key: &str) -> bool {
         match self.values.get(key).map(|value| &value.kind) {
             None => false,
-            Some(ValueKind::Boolean(truth)) => *truth,
+            Some(ValueKind::Boolean(flag)) => *flag,
             Some(ValueKind::String(text)) if text == "true" => true,
             Some(ValueKind::String(text)) if text == "false" => false,
             Some(_) => {
-                self.not_allowed(key);
+                self.reject_value(key);
                 false
             }
         }
@@ -230,7 +230,7 @@ impl Reader {
             None => Vec::new(),
             Some(ValueKind::Array(list)) => list,
             Some(_) => {
-                self.not_allowed(key);
+                self.reject_value(key);
                 Vec::new()
             }
         }
@@ -242,7 +242,7 @@ impl Reader {
             None => return BTreeMap::new(),
             Some(ValueKind::Table(table)) => table,
             Some(_) => {
-                self.not_allowed(key);
+                self.reject_value(key);
                 return BTreeMap::new();
             }
         };
@@ -252,7 +252,7 @@ impl Reader {
                 Some(text) => {
                     texts.insert(name, text);
                 }
-                None => self.problem(key, format!("{name} must be a string, number or Boolean")),
+                None => self.add_problem(key, format!("{name} must be a string, number or Boolean")),
             }
         }
         texts
@@ -287,7 +287,7 @@ impl Reader {
 pub(super) fn scalar(value: &Value) -> Option<String> {
     match &value.kind {
         ValueKind::String(text) => Some(text.clone()),
-        ValueKind::Boolean(truth) => Some(if *truth { "on" } else { "off" }.to_owned()),
+        ValueKind::Boolean(flag) => Some(if *flag { "on" } else { "off" }.to_owned()),
         ValueKind::I64(number) => Some(number.to_string()),
         ValueKind::I128(number) => Some(number.to_string()),
         ValueKind::U64(number) => Some(number.to_string()),
@@ -307,7 +307,7 @@ fn has_placeholder(value: &Value) -> bool {
 }
 
 /// The secret in an invalid connection string or command cannot be located, so these are hidden entirely.
-fn redact_given(key: &str, text: &str) -> String {
+fn redact_input(key: &str, text: &str) -> String {
     match key {
         "cluster.follows"
         | "poolers.pgbouncer"
@@ -319,9 +319,9 @@ fn redact_given(key: &str, text: &str) -> String {
     }
 }
 
-fn shown(key: &str, value: &Value) -> String {
+fn display_value(key: &str, value: &Value) -> String {
     match &value.kind {
-        ValueKind::String(text) => format!("{:?}", redact_given(key, text)),
+        ValueKind::String(text) => format!("{:?}", redact_input(key, text)),
         ValueKind::Array(_) => "[...]".to_owned(),
         ValueKind::Table(_) => "{...}".to_owned(),
         _ => value.to_string(),

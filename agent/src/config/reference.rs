@@ -38,7 +38,7 @@ pub fn reference() -> String {
         let _ = writeln!(page, "{}\n", wrap(&key.doc, ""));
         let _ = writeln!(page, "{}", wrap(&format!("- allowed: {}", key.allowed), "  "));
         let _ = writeln!(page, "- default: {}", key.default);
-        let _ = writeln!(page, "- variable: `{}`\n", keys::variable(&key.name));
+        let _ = writeln!(page, "- variable: `{}`\n", keys::variable_name(&key.name));
     }
     page.truncate(page.trim_end().len());
     page.push('\n');

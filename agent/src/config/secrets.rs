@@ -100,7 +100,7 @@ mod tests {
     use super::*;
     use crate::config::{load, parse};
 
-    const PLANTED: &str = r#"
+    const CONFIG_WITH_SECRETS: &str = r#"
 [node]
 name = "n1"
 state_dir = "/var/lib/pgctl"
@@ -140,7 +140,7 @@ key_file = "/keys/repository"
 
     #[test]
     fn neither_the_dump_nor_an_error_shows_a_secret() {
-        let dump = parse("node.toml", PLANTED, []).unwrap().dump();
+        let dump = parse("node.toml", CONFIG_WITH_SECRETS, []).unwrap().dump();
         assert!(!dump.contains("MARKER") && dump.contains("/keys/http"), "{dump}");
         for (from, to) in [
             ("MARKER\"", "MARKER"),
@@ -151,21 +151,21 @@ key_file = "/keys/repository"
             ("[\"/bin/echo\", \"MARKER\"]", "\"echo MARKER\""),
             ("[\"host=a user=u password=MARKER\"]", "\"password=MARKER\""),
         ] {
-            let error = parse("node.toml", &PLANTED.replace(from, to), []).unwrap_err();
+            let error = parse("node.toml", &CONFIG_WITH_SECRETS.replace(from, to), []).unwrap_err();
             assert!(!error.to_string().contains("MARKER"), "{error}");
         }
     }
 
     #[test]
     fn a_placeholder_is_refused() {
-        let text = PLANTED.replace("ldapbindpasswd=MARKER", "ldapbindpasswd=<redacted:7.2>");
+        let text = CONFIG_WITH_SECRETS.replace("ldapbindpasswd=MARKER", "ldapbindpasswd=<redacted:7.2>");
         let error = parse("node.toml", &text, []).unwrap_err();
         assert!(error.to_string().contains("placeholder"), "{error}");
     }
 
     #[test]
     fn the_dump_keeps_harmless_arguments() {
-        let text = PLANTED.replace("--token", "--channel");
+        let text = CONFIG_WITH_SECRETS.replace("--token", "--channel");
         let dump = parse("node.toml", &text, []).unwrap().dump();
         assert_eq!(dump.matches("MARKER").count(), 1, "{dump}");
     }
@@ -177,7 +177,7 @@ key_file = "/keys/repository"
             directory.path().join("node.toml"),
             directory.path().join("site.key"),
         );
-        let text = PLANTED
+        let text = CONFIG_WITH_SECRETS
             .replace("/srv/demo", directory.path().to_str().unwrap())
             .replace("follows = \"", "follows = \"sslkey=site.key ")
             .replace("http://", "https://")
@@ -193,7 +193,7 @@ key_file = "/keys/repository"
     #[test]
     fn each_world_readable_key_file_gets_a_warning() {
         let directory = tempfile::tempdir().unwrap();
-        let text = PLANTED.replace("/keys", directory.path().to_str().unwrap());
+        let text = CONFIG_WITH_SECRETS.replace("/keys", directory.path().to_str().unwrap());
         let files = ["node.toml", "cluster", "http", "environment", "repository"]
             .map(|name| directory.path().join(name));
         for (mode, expected) in [(0o644, files.len()), (0o640, 0)] {

@@ -4,7 +4,7 @@ use super::reader::Reader;
 use agent_core::units::Unit;
 
 /// Options that users may not set, because the agent depends on its own values.
-const OWN_INITDB_OPTIONS: [&str; 8] = [
+const RESERVED_INITDB_OPTIONS: [&str; 8] = [
     "--pgdata",
     "--waldir",
     "--username",
@@ -19,10 +19,10 @@ const OWN_INITDB_OPTIONS: [&str; 8] = [
 pub(super) fn names(reader: &mut Reader) -> Vec<String> {
     let mut names = Vec::new();
     for value in reader.list("postgres.names") {
-        let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '*');
+        let is_valid_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '*');
         match value.clone().into_string() {
-            Ok(name) if !name.is_empty() && name.chars().all(fits) => names.push(name),
-            _ => reader.problem(
+            Ok(name) if !name.is_empty() && name.chars().all(is_valid_char) => names.push(name),
+            _ => reader.add_problem(
                 "postgres.names",
                 format!("invalid host name or address \"{value}\""),
             ),
@@ -36,20 +36,20 @@ pub(super) fn initdb_options(reader: &mut Reader) -> Vec<String> {
     let mut options = Vec::new();
     for value in reader.list(KEY) {
         // initdb accepts abbreviations.
-        let is_own = |name: &str| {
-            OWN_INITDB_OPTIONS
+        let is_reserved = |name: &str| {
+            RESERVED_INITDB_OPTIONS
                 .iter()
-                .any(|own| own.starts_with(name) || name.starts_with(own))
+                .any(|reserved| reserved.starts_with(name) || name.starts_with(reserved))
         };
         match value.into_string() {
-            Ok(option) if option.starts_with("--") && !option.split('=').next().is_some_and(is_own) => {
+            Ok(option) if option.starts_with("--") && !option.split('=').next().is_some_and(is_reserved) => {
                 options.push(option)
             }
-            _ => reader.problem(
+            _ => reader.add_problem(
                 KEY,
                 format!(
                     "must contain long options, and none of {}",
-                    OWN_INITDB_OPTIONS.join(", ")
+                    RESERVED_INITDB_OPTIONS.join(", ")
                 ),
             ),
         }
@@ -63,7 +63,7 @@ pub(super) fn log_max_bytes(reader: &mut Reader) -> u64 {
         .scalar(KEY)
         .map(|text| Unit::Bytes.parse(&text).ok().filter(|bytes| *bytes >= 1 << 20));
     if given == Some(None) {
-        reader.not_allowed(KEY);
+        reader.reject_value(KEY);
     }
     given.flatten().unwrap_or(1 << 30)
 }

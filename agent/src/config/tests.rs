@@ -55,13 +55,13 @@ fn problems(result: Result<Loaded, ConfigError>) -> Vec<Problem> {
 }
 
 /// Returns `FULL` with the first `from` replaced by `to`.
-fn changed(from: &str, to: &str) -> String {
+fn full_with(from: &str, to: &str) -> String {
     assert!(FULL.contains(from), "{from}");
     FULL.replacen(from, to, 1)
 }
 
 #[track_caller]
-fn refused(text: &str, key: &str, word: &str) {
+fn assert_rejected(text: &str, key: &str, word: &str) {
     let problems = problems(read(text));
     assert!(
         problems
@@ -72,7 +72,7 @@ fn refused(text: &str, key: &str, word: &str) {
 }
 
 #[test]
-fn a_full_file_and_its_defaults() {
+fn parses_full_file_with_defaults() {
     let config = valid(FULL);
     assert_eq!(config.node.name, "n1");
     assert_eq!(config.peer.listen.to_string(), "0.0.0.0:7432");
@@ -93,9 +93,9 @@ fn tablespaces_are_mapped_by_their_paths() {
     let line = r#"tablespace_map = { "/mnt/Fast/" = "/srv/n2/fast", "/mnt/slow.1" = "/srv/n2/slow" }"#;
     let config = valid(&FULL.replacen("hba = ", &format!("{line}\nhba = "), 1));
     let map = config.postgres.expect("a data node").tablespace_map;
-    let of = |path: &str| map.get(Path::new(path)).map(|path| path.as_path());
-    assert_eq!(of("/mnt/Fast"), Some(Path::new("/srv/n2/fast")));
-    assert_eq!(of("/mnt/slow.1"), Some(Path::new("/srv/n2/slow")));
+    let mapped = |path: &str| map.get(Path::new(path)).map(|path| path.as_path());
+    assert_eq!(mapped("/mnt/Fast"), Some(Path::new("/srv/n2/fast")));
+    assert_eq!(mapped("/mnt/slow.1"), Some(Path::new("/srv/n2/slow")));
     assert_eq!(map.len(), 2);
 }
 
@@ -107,7 +107,7 @@ fn a_witness_has_no_postgres() {
 }
 
 #[test]
-fn everything_that_is_missing_is_told_at_once() {
+fn reports_all_missing_keys_together() {
     let problems = problems(read(""));
     let keys: Vec<&str> = problems.iter().map(|problem| problem.key.as_str()).collect();
     assert_eq!(
@@ -117,8 +117,8 @@ fn everything_that_is_missing_is_told_at_once() {
 }
 
 #[test]
-fn several_wrong_values_are_told_at_once_with_file_key_value_and_what_is_allowed() {
-    let text = changed("name = \"n1\"", "name = \"N 1\"").replacen("data_dir = \"/", "data_dir = \"", 1);
+fn reports_each_invalid_value_with_source_and_hint() {
+    let text = full_with("name = \"n1\"", "name = \"N 1\"").replacen("data_dir = \"/", "data_dir = \"", 1);
     let error = read(&text).expect_err("wrong").to_string();
     assert!(
         error.contains("node.toml: node.name = \"N 1\": must be 1 to 40 characters from a-z 0-9 _ -"),
@@ -132,24 +132,24 @@ fn several_wrong_values_are_told_at_once_with_file_key_value_and_what_is_allowed
 }
 
 #[test]
-fn unknown_keys_are_refused_with_the_nearest_known_one() {
-    refused(
-        &changed("state_dir", "statedir"),
+fn rejects_unknown_keys_with_a_suggestion() {
+    assert_rejected(
+        &full_with("state_dir", "statedir"),
         "node.statedir",
         "did you mean node.state_dir?",
     );
-    refused(
-        &changed("[postgres]", "[postgre]"),
+    assert_rejected(
+        &full_with("[postgres]", "[postgre]"),
         "postgre.data_dir",
         "did you mean postgres.data_dir?",
     );
-    refused(&format!("{FULL}\n[zebra]\n"), "zebra", "docs/config.md");
-    refused(
-        &changed("witness = true", "wittness = true"),
+    assert_rejected(&format!("{FULL}\n[zebra]\n"), "zebra", "docs/config.md");
+    assert_rejected(
+        &full_with("witness = true", "wittness = true"),
         "cluster.members",
         "did you mean witness?",
     );
-    refused(
+    assert_rejected(
         &format!("{FULL}\n[bootstrap]\nsync_standby = 1\n"),
         "bootstrap.sync_standby",
         "bootstrap.sync_standbys",
@@ -157,34 +157,34 @@ fn unknown_keys_are_refused_with_the_nearest_known_one() {
 }
 
 #[test]
-fn wrong_forms_are_refused() {
-    refused(
-        &changed("peer = \"10.0.0.1:7432\"", "peer = \"10.0.0.1\""),
+fn rejects_malformed_values() {
+    assert_rejected(
+        &full_with("peer = \"10.0.0.1:7432\"", "peer = \"10.0.0.1\""),
         "cluster.members",
         "host:port",
     );
-    refused(
-        &changed("advertise = \"10.0.0.1:5432\"", "advertise = \"0.0.0.0:5432\""),
+    assert_rejected(
+        &full_with("advertise = \"10.0.0.1:5432\"", "advertise = \"0.0.0.0:5432\""),
         "postgres.advertise",
         "host:port",
     );
-    refused(
-        &changed("advertise = \"10.0.0.1:5432\"", "listen = \"localhost\""),
+    assert_rejected(
+        &full_with("advertise = \"10.0.0.1:5432\"", "listen = \"localhost\""),
         "postgres.listen",
         "IP:port",
     );
-    refused(
-        &changed("hba = [\"host all", "hba = [\"allow all"),
+    assert_rejected(
+        &full_with("hba = [\"host all", "hba = [\"allow all"),
         "postgres.hba",
         "pg_hba.conf",
     );
-    refused(
-        &changed("shared_buffers = \"1GB\"", "shared_buffers = [1]"),
+    assert_rejected(
+        &full_with("shared_buffers = \"1GB\"", "shared_buffers = [1]"),
         "postgres.parameters",
         "shared_buffers",
     );
-    refused(
-        &changed("shared_buffers", "\"shared buffers\""),
+    assert_rejected(
+        &full_with("shared_buffers", "\"shared buffers\""),
         "postgres.parameters",
         "shared buffers",
     );
@@ -195,38 +195,38 @@ fn wrong_forms_are_refused() {
         (r#""/mnt/a" = "/b", "/mnt/c" = "/b/d""#, "nested"),
     ] {
         let line = format!("hba = []\ntablespace_map = {{ {map} }}");
-        refused(
-            &changed("hba = [\"host all all 10.0.0.0/8 scram-sha-256\"]", &line),
+        assert_rejected(
+            &full_with("hba = [\"host all all 10.0.0.0/8 scram-sha-256\"]", &line),
             "postgres.tablespace_map",
             why,
         );
     }
-    refused(
-        &changed("state_dir = \"/var/lib/pgctl\"", "state_dir = 5"),
+    assert_rejected(
+        &full_with("state_dir = \"/var/lib/pgctl\"", "state_dir = 5"),
         "node.state_dir",
         "absolute path",
     );
-    refused(
+    assert_rejected(
         &format!("{FULL}\n[log]\nlevel = \"loud\"\n"),
         "log.level",
         "trace",
     );
-    refused(
+    assert_rejected(
         &format!("{FULL}\n[log]\nformat = \"xml\"\n"),
         "log.format",
         "json",
     );
-    refused(
+    assert_rejected(
         &format!("{FULL}\n[fencing]\nkernel_lease = \"yes\"\n"),
         "fencing.kernel_lease",
         "required",
     );
-    refused(
+    assert_rejected(
         &format!("{FULL}\n[http]\nlisten = \"0.0.0.0:0\"\n"),
         "http.listen",
         "IP:port",
     );
-    refused(
+    assert_rejected(
         &format!("{FULL}\n[http]\nlisten = \"0.0.0.0:99999\"\n"),
         "http.listen",
         "IP:port",
@@ -234,51 +234,51 @@ fn wrong_forms_are_refused() {
 }
 
 #[test]
-fn contradictions_are_refused() {
-    refused(
-        &changed("name = \"n2\"", "name = \"n1\""),
+fn rejects_conflicting_values() {
+    assert_rejected(
+        &full_with("name = \"n2\"", "name = \"n1\""),
         "cluster.members",
         "twice",
     );
-    refused(&changed("10.0.0.2", "10.0.0.1"), "cluster.members", "twice");
-    refused(
-        &changed(
+    assert_rejected(&full_with("10.0.0.2", "10.0.0.1"), "cluster.members", "twice");
+    assert_rejected(
+        &full_with(
             "7432\" },\n  { name = \"n2\"",
             "7432\", witness = true },\n  { name = \"n2\"",
         ),
         "cluster.members",
         "witness",
     );
-    refused(
-        &changed("advertise = \"10.0.0.1:5432\"", ""),
+    assert_rejected(
+        &full_with("advertise = \"10.0.0.1:5432\"", ""),
         "postgres.advertise",
         "missing",
     );
-    refused(
-        &changed("/var/lib/pgctl", "/var/lib/postgresql/demo/raft"),
+    assert_rejected(
+        &full_with("/var/lib/pgctl", "/var/lib/postgresql/demo/raft"),
         "node.state_dir",
         "postgres.data_dir",
     );
-    refused(
-        &changed("/var/lib/postgresql/demo", "/var/lib/pgctl/data"),
+    assert_rejected(
+        &full_with("/var/lib/postgresql/demo", "/var/lib/pgctl/data"),
         "node.state_dir",
         "postgres.data_dir",
     );
-    refused(
+    assert_rejected(
         &format!("{FULL}\n[http]\nlisten = \"127.0.0.1:7432\"\n"),
         "http.listen",
         "peer.listen",
     );
     let no_postgres = &FULL[..FULL.find("[postgres]").expect("a section")];
-    refused(no_postgres, "cluster.members", "no [postgres] section");
+    assert_rejected(no_postgres, "cluster.members", "no [postgres] section");
     let all_witnesses = no_postgres.replace("7432\" }", "7432\", witness = true }");
-    refused(&all_witnesses, "cluster.members", "are witnesses");
+    assert_rejected(&all_witnesses, "cluster.members", "are witnesses");
 }
 
 #[test]
-fn a_node_that_is_added_later_lists_the_others() {
-    let text = changed("name = \"n1\"", "name = \"n9\"");
-    refused(&text, "peer.advertise", "missing");
+fn unlisted_node_needs_an_advertised_address() {
+    let text = full_with("name = \"n1\"", "name = \"n9\"");
+    assert_rejected(&text, "peer.advertise", "missing");
     let loaded = read(&format!("{text}\n[peer]\nadvertise = \"10.0.0.9:7432\"\n")).expect("valid");
     assert!(
         loaded
@@ -304,10 +304,10 @@ fn bootstrap_takes_a_profile_by_name_or_five_numbers() {
 }
 
 #[test]
-fn a_broken_inequality_is_printed_with_its_arithmetic() {
+fn reports_violated_timing_constraint_with_numbers() {
     let text = format!("{FULL}\n[bootstrap.timing]\npromise_ms = 2000\n");
-    refused(&text, "bootstrap.timing", "1998.001 ms");
-    refused(
+    assert_rejected(&text, "bootstrap.timing", "1998.001 ms");
+    assert_rejected(
         &format!("{FULL}\n[bootstrap]\ntiming = \"fast\"\n"),
         "bootstrap.timing",
         "lan-fast",
@@ -315,7 +315,7 @@ fn a_broken_inequality_is_printed_with_its_arithmetic() {
 }
 
 #[test]
-fn every_setting_out_of_its_range_is_told() {
+fn reports_every_out_of_range_setting() {
     let problems = problems(read(&format!(
         "{FULL}\n[bootstrap]\nsync_standbys = 0\nslot_budget_bytes = 5\nfailover_pause_ms = -1\n"
     )));
@@ -362,7 +362,7 @@ fn the_environment_overrides_the_file() {
 }
 
 #[test]
-fn wrong_variables_are_refused_by_their_name() {
+fn reports_invalid_environment_variables_by_name() {
     let problems = problems(read_with(
         FULL,
         &[
@@ -371,23 +371,23 @@ fn wrong_variables_are_refused_by_their_name() {
             ("PGCTL_LOG_LEVEL", "info"),
         ],
     ));
-    let told = problems.iter().fold(String::new(), |mut told, problem| {
-        writeln!(told, "{problem}").expect("a String");
-        told
+    let messages = problems.iter().fold(String::new(), |mut messages, problem| {
+        writeln!(messages, "{problem}").expect("a String");
+        messages
     });
     assert!(
-        told.contains("PGCTL_NODE__NAEM: node.naem: unrecognized key; did you mean node.name?"),
-        "{told}"
+        messages.contains("PGCTL_NODE__NAEM: node.naem: unrecognized key; did you mean node.name?"),
+        "{messages}"
     );
     assert!(
-        told.contains("PGCTL_HTTP__LISTEN: http.listen = \"here\": must be IP:port"),
-        "{told}"
+        messages.contains("PGCTL_HTTP__LISTEN: http.listen = \"here\": must be IP:port"),
+        "{messages}"
     );
-    assert!(told.contains("PGCTL_LOG__LEVEL"), "{told}");
+    assert!(messages.contains("PGCTL_LOG__LEVEL"), "{messages}");
 }
 
 #[test]
-fn what_is_no_toml_is_refused_with_its_place() {
+fn rejects_invalid_toml() {
     let error = read("[node\nname = 1").expect_err("no TOML");
     assert!(matches!(error, ConfigError::Syntax { .. }));
     assert!(
@@ -397,13 +397,13 @@ fn what_is_no_toml_is_refused_with_its_place() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_named() {
+fn missing_file_error_includes_path() {
     let error = load(Path::new("/nonexistent/node.toml"), []).expect_err("no file");
     assert!(error.to_string().contains("/nonexistent/node.toml"), "{error}");
 }
 
 #[test]
-fn a_dump_is_a_valid_file_that_means_the_same() {
+fn dump_round_trips() {
     let loaded = read(&format!("{FULL}\n[bootstrap]\ntiming = \"wan\"\n")).expect("valid");
     let again = valid(&loaded.dump());
     assert_eq!(again, loaded.config);
@@ -411,7 +411,7 @@ fn a_dump_is_a_valid_file_that_means_the_same() {
 
 #[test]
 fn a_dump_shows_every_key_that_is_declared() {
-    let full = changed(
+    let full = full_with(
         "hba",
         "os_user = \"pg\"\nbin_dir = \"/usr/bin\"\nwal_dir = \"/wal\"\nenvironment_file = \"/env\"\nhba",
     );
@@ -419,14 +419,14 @@ fn a_dump_shows_every_key_that_is_declared() {
                 [address]\nprimary = [\"10.0.0.100/24\"]\ninterface = \"eth0\"\n";
     let loaded = read(&format!("{full}\n{more}")).expect("valid");
     // The CA keys cannot be combined with a secret file.
-    let own = ["security.ca", "security.certificate", "security.key"];
+    let pki_keys = ["security.ca", "security.certificate", "security.key"];
     let declared: Vec<String> = keys::all()
         .into_iter()
         .map(|key| key.name)
-        .filter(|key| key != "bootstrap.timing" && !own.contains(&key.as_str()))
+        .filter(|key| key != "bootstrap.timing" && !pki_keys.contains(&key.as_str()))
         .collect();
-    let shown = dump::keys_shown(&loaded.config);
-    assert_eq!(shown, declared);
+    let dumped = dump::dumped_keys(&loaded.config);
+    assert_eq!(dumped, declared);
 }
 
 #[test]
@@ -436,9 +436,9 @@ fn reference() {
     if std::env::var_os("PGCTL_BLESS").is_some() {
         std::fs::write(&path, &page).expect("docs/ can be written");
     }
-    let kept = std::fs::read_to_string(&path).unwrap_or_default();
+    let committed = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        kept == page,
+        committed == page,
         "docs/config.md is out of date; regenerate it with PGCTL_BLESS=1"
     );
 }

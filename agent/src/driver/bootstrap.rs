@@ -1,8 +1,8 @@
 //! Before the first epoch, reports where this node's WAL ends, so that the coordinator can compare data directories.
 
-use super::node::{Errand, Node, ServerSide};
-use super::node_loop::REPORT_FRESH;
-use super::perform::errand;
+use super::node::{BackgroundTask, Node, ManagedServer};
+use super::node_loop::MAX_REPORT_AGE;
+use super::actions::spawn_background;
 use agent_core::cluster::ClusterState;
 use agent_core::pg::{Lsn, SystemId, WalScan};
 use agent_core::view::PgObservation;
@@ -17,7 +17,7 @@ pub(super) type ScanKey = (SystemId, Lsn, Option<i32>);
 /// The latest scan of the WAL, if another node has data too. Keeps scanning in the background.
 pub(super) fn wal_scan(
     node: &Arc<Node>,
-    server: &ServerSide,
+    server: &ManagedServer,
     state: &ClusterState,
     pg: &PgObservation,
 ) -> Option<WalScan> {
@@ -27,11 +27,11 @@ pub(super) fn wal_scan(
     let key = pg
         .control
         .map(|it| (it.system_id, it.checkpoint, pg.postmaster_pid))?;
-    let peers = node.peers(node.clock.now(), REPORT_FRESH);
+    let peers = node.peers(node.clock.now(), MAX_REPORT_AGE);
     let mut others = peers.iter().filter_map(|report| report.pg.as_ref());
     others.find(|other| other.control.is_some())?;
     let (scanning, instance) = (node.clone(), server.instance.clone());
-    errand(node, Errand::ScanWal, async move {
+    spawn_background(node, BackgroundTask::ScanWal, async move {
         let started = Instant::now();
         let scan = match instance.scan_wal().await {
             Ok(end) => WalScan::End(end),
@@ -39,11 +39,11 @@ pub(super) fn wal_scan(
                 error: error.to_string(),
             },
         };
-        scanning.desk().wal_scan = Some((key, scan));
+        scanning.lock_state().wal_scan = Some((key, scan));
         // A blocked bootstrap must not keep the disk busy.
         tokio::time::sleep(RESCAN_AFTER.max(started.elapsed() * 4)).await;
         Ok(())
     });
-    let latest = node.desk().wal_scan.clone();
+    let latest = node.lock_state().wal_scan.clone();
     latest.filter(|(of, _)| *of == key).map(|(_, scan)| scan)
 }

@@ -6,34 +6,34 @@ use std::time::Duration;
 use tokio::sync::watch;
 use trust::Credentials;
 
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until shutdown. `names` are the host names and addresses for the certificate.
-pub async fn keep_in_step(
+pub async fn renew_on_change(
     node: Arc<Node>,
     credentials: Arc<Credentials>,
     names: Vec<String>,
     mut stop: watch::Receiver<bool>,
 ) {
     let Some(server) = &node.server else { return };
-    let mut known = credentials.authorities_of_servers();
+    let mut installed_cas = credentials.server_ca_pem();
     let mut pending = false;
     loop {
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        let now = credentials.authorities_of_servers();
-        if now != known {
+        let current_cas = credentials.server_ca_pem();
+        if current_cas != installed_cas {
             let issued = credentials
                 .server_certificate(&names)
                 .map_err(|error| error.to_string());
-            let set = issued.and_then(|own| {
-                let set = server.instance.set_certificate(own);
+            let set = issued.and_then(|certificate| {
+                let set = server.instance.set_certificate(certificate);
                 set.map_err(|error| error.to_string())
             });
             match set {
-                Ok(()) => (known, pending) = (now, true),
+                Ok(()) => (installed_cas, pending) = (current_cas, true),
                 Err(error) => tracing::error!(
                     error,
                     "could not renew the server certificate; the current certificate remains in use"
@@ -42,8 +42,8 @@ pub async fn keep_in_step(
         }
         if pending {
             // Actions also write the server's configuration, so take the operation lock.
-            let _hands = server.hands.lock().await;
-            match server.instance.take_up_credentials().await {
+            let _operation_guard = server.operation_lock.lock().await;
+            match server.instance.apply_credentials().await {
                 Ok(()) => {
                     pending = false;
                     tracing::info!("installed a new server certificate");

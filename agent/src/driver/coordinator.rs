@@ -1,12 +1,12 @@
 //! The cluster-wide control loop. It runs on every node, but makes decisions only on the Raft leader.
 
 use super::node::Node;
-use super::peers::{Peers, envelope, within};
+use super::peers::{Peers, envelope, call_with_timeout};
 use super::retry_log::warn_if;
-use super::supervision::{Released, release};
+use super::supervision::{ReleaseOutcome, release};
 use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
 use agent_core::decide::cluster::{
-    ClusterAction, CoordinatorMemory, CoordinatorView, FRESH, HOLDER_IS_WELL, Round, decide, is_heard_of,
+    ClusterAction, CoordinatorMemory, CoordinatorView, REPORT_MAX_AGE, PRIMARY_HEALTHY_RULE, ReleaseRound, decide, is_reported,
 };
 use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
 use agent_core::pg::{Lsn, Position, TimelineId};
@@ -24,27 +24,27 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How often a follower checks whether it has become the leader.
-const FOLLOWING: Duration = Duration::from_millis(100);
+const FOLLOWER_INTERVAL: Duration = Duration::from_millis(100);
 /// The leader's poll interval, and the longer one used while the lease holder is healthy.
-const CALM: Duration = Duration::from_millis(50);
-const WELL: Duration = Duration::from_millis(250);
+const LEADER_INTERVAL: Duration = Duration::from_millis(50);
+const HEALTHY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a voter may take to report the remaining time of its promise.
-const BOUND: Duration = Duration::from_millis(300);
+const BOUND_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a member may take to pledge and disconnect its standby.
-const RELEASE: Duration = Duration::from_millis(3_000);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(3_000);
 /// The timeout of one Raft proposal.
-const PROPOSAL: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs `decide::cluster` and executes its actions.
 pub struct Coordinator {
     pub(super) node: Arc<Node>,
     peers: Peers,
-    desk: Mutex<Desk>,
+    inner: Mutex<CoordinatorState>,
 }
 
 /// State that the coordinator keeps between decisions.
 #[derive(Default)]
-pub(super) struct Desk {
+pub(super) struct CoordinatorState {
     pub(super) memory: CoordinatorMemory,
     epoch: Epoch,
     switchover: Option<(RequestId, SwitchoverPhase)>,
@@ -58,18 +58,18 @@ impl Coordinator {
         Arc::new(Coordinator {
             peers: Peers::new(&node.connector),
             node,
-            desk: Mutex::default(),
+            inner: Mutex::default(),
         })
     }
 
     /// Returns the checks that the last decision evaluated.
     #[must_use]
     pub fn reasons(&self) -> Vec<Reason> {
-        self.desk().reasons.clone()
+        self.lock_inner().reasons.clone()
     }
 
-    pub(super) fn desk(&self) -> MutexGuard<'_, Desk> {
-        self.desk.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock_inner(&self) -> MutexGuard<'_, CoordinatorState> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn consensus(&self) -> &dyn Consensus {
@@ -80,26 +80,26 @@ impl Coordinator {
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut state = self.consensus().watch();
         let mut reports = self.node.reports.watch();
-        let (me, mut led, mut leader) = (self.node.id(), false, None);
+        let (me, mut was_leader, mut leader) = (self.node.id(), false, None);
         loop {
             let current = state.borrow_and_update().clone();
             reports.borrow_and_update();
-            self.remember(&current);
+            self.update_memory(&current);
             let leads = self.consensus().leads();
             if leads {
-                if let Some(previous) = leader.replace(me).filter(|_| !led) {
-                    self.desk()
+                if let Some(previous) = leader.replace(me).filter(|_| !was_leader) {
+                    self.lock_inner()
                         .memory
-                        .took_over(previous, &current, me, self.node.clock.now());
+                        .on_leader_change(previous, &current, me, self.node.clock.now());
                 }
-                self.turn(&current).await;
+                self.decide_and_execute(&current).await;
             } else {
                 leader = self.consensus().raft_leader().filter(|it| *it != me).or(leader);
-                self.forget_round();
+                self.reset_round();
             }
-            led = leads;
+            was_leader = leads;
             tokio::select! {
-                () = tokio::time::sleep(if leads { self.pause(&current) } else { FOLLOWING }) => {}
+                () = tokio::time::sleep(if leads { self.sleep_duration(&current) } else { FOLLOWER_INTERVAL }) => {}
                 _ = reports.changed(), if leads => {}
                 changed = state.changed() => if changed.is_err() { return },
                 _ = stop.wait_for(|stop| *stop) => return,
@@ -108,15 +108,15 @@ impl Coordinator {
     }
 
     /// Returns how long to sleep. The loop wakes no later than the expiration of this node's own promise.
-    fn pause(&self, state: &ClusterState) -> Duration {
-        let longest = if self.desk().rule == HOLDER_IS_WELL {
-            WELL
+    fn sleep_duration(&self, state: &ClusterState) -> Duration {
+        let longest = if self.lock_inner().rule == PRIMARY_HEALTHY_RULE {
+            HEALTHY_INTERVAL
         } else {
-            CALM
+            LEADER_INTERVAL
         };
         let bound = self.node.lease.bound_for(state.epoch.next(), None);
         if bound.is_zero() {
-            CALM
+            LEADER_INTERVAL
         } else {
             bound.clamp(Duration::from_millis(1), longest)
         }
@@ -124,25 +124,25 @@ impl Coordinator {
 
     /// Updates the memory that every node keeps, leader or not, such as the age of the current epoch and the fence
     /// receipt.
-    fn remember(&self, state: &ClusterState) {
+    fn update_memory(&self, state: &ClusterState) {
         let now = self.node.clock.now();
-        let mut desk = self.desk();
-        if desk.epoch != state.epoch || desk.memory.epoch_since.is_none() {
+        let mut inner = self.lock_inner();
+        if inner.epoch != state.epoch || inner.memory.epoch_since.is_none() {
             let pause = Duration::from_millis(state.settings.failover_pause_ms);
-            let lasted = desk.memory.epoch_since.map(|since| now.since(since));
-            let short = desk.epoch > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
+            let lasted = inner.memory.epoch_since.map(|since| now.since(since));
+            let was_short = inner.epoch > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
             // A change that an operator requested is no sign of an unstable network.
-            let by_itself = state
+            let was_failover = state
                 .history
                 .back()
                 .is_some_and(|last| last.cause == Cause::Failover);
-            let short_epochs = if short && by_itself {
-                desk.memory.short_epochs + 1
+            let short_epochs = if was_short && was_failover {
+                inner.memory.short_epochs + 1
             } else {
                 0
             };
-            desk.epoch = state.epoch;
-            desk.memory = CoordinatorMemory {
+            inner.epoch = state.epoch;
+            inner.memory = CoordinatorMemory {
                 epoch_since: Some(now),
                 short_epochs,
                 ..CoordinatorMemory::default()
@@ -152,56 +152,56 @@ impl Coordinator {
             .switchover
             .as_ref()
             .map(|running| (running.request.clone(), running.phase));
-        if desk.switchover != switchover {
-            desk.memory.switchover_since = switchover.is_some().then_some(now);
-            desk.switchover = switchover;
+        if inner.switchover != switchover {
+            inner.memory.switchover_since = switchover.is_some().then_some(now);
+            inner.switchover = switchover;
         }
         let view = self.node.reports.view();
-        desk.memory.hear(state, &view);
-        desk.memory.track_contact(self.node.id(), state, &view, now);
+        inner.memory.record_reports(state, &view);
+        inner.memory.track_contact(self.node.id(), state, &view, now);
         let receipt = view
             .reports
             .values()
             .filter_map(|(_, report)| report.holder.as_ref()?.fenced)
             .find(|receipt| receipt.epoch == state.epoch && Some(receipt.node) == state.holder);
         if receipt.is_some() {
-            desk.memory.receipt = receipt;
+            inner.memory.receipt = receipt;
         }
-        for (kind, duty) in &state.duties.running {
-            let report = view.fresh(duty.node, now, FRESH);
-            if is_heard_of(duty, report.map(|report| &**report)) {
-                desk.memory.duty_silent_since.remove(kind);
+        for (kind, job) in &state.duties.running {
+            let report = view.fresh(job.node, now, REPORT_MAX_AGE);
+            if is_reported(job, report.map(|report| &**report)) {
+                inner.memory.duty_silent_since.remove(kind);
             } else {
-                desk.memory.duty_silent_since.entry(*kind).or_insert(now);
+                inner.memory.duty_silent_since.entry(*kind).or_insert(now);
             }
         }
-        desk.memory
+        inner.memory
             .duty_silent_since
             .retain(|kind, _| state.duties.running.contains_key(kind));
-        let stray = view
+        let has_orphaned_pledge = view
             .reports
             .values()
             .any(|(_, report)| report.pledge > state.epoch);
-        desk.memory.stray_pledge_since = match desk.memory.stray_pledge_since {
-            _ if !stray => None,
+        inner.memory.stray_pledge_since = match inner.memory.stray_pledge_since {
+            _ if !has_orphaned_pledge => None,
             None => Some(now),
             since => since,
         };
     }
 
-    fn forget_round(&self) {
-        let mut desk = self.desk();
-        desk.memory.round = None;
-        desk.memory.stonith = None;
-        desk.memory.bound.clear();
-        desk.reasons.clear();
+    fn reset_round(&self) {
+        let mut inner = self.lock_inner();
+        inner.memory.round = None;
+        inner.memory.stonith = None;
+        inner.memory.bound.clear();
+        inner.reasons.clear();
     }
 
-    async fn turn(self: &Arc<Self>, state: &ClusterState) {
+    async fn decide_and_execute(self: &Arc<Self>, state: &ClusterState) {
         // Refresh the local report, so that the decision does not use an outdated one.
         self.node
             .reports
-            .take_quietly(super::reporter::report(&self.node));
+            .record_own(super::reporter::report(&self.node));
         let decision = {
             let view = CoordinatorView {
                 me: self.node.id(),
@@ -209,67 +209,67 @@ impl Coordinator {
                 reports: self.node.reports.view().as_ref().clone(),
                 now: self.node.clock.now(),
                 wall: wall(),
-                memory: self.desk().memory.clone(),
+                memory: self.lock_inner().memory.clone(),
             };
             decide(&view)
         };
         {
-            let mut desk = self.desk();
-            desk.reasons.clone_from(&decision.reasons);
-            if desk.rule != decision.rule {
+            let mut inner = self.lock_inner();
+            inner.reasons.clone_from(&decision.reasons);
+            if inner.rule != decision.rule {
                 tracing::debug!(rule = decision.rule, "coordinating");
-                desk.rule.clone_from(&decision.rule);
+                inner.rule.clone_from(&decision.rule);
             }
         }
         for action in decision.actions {
             match action {
                 ClusterAction::Propose(command) => {
                     let json = serde_json::to_value(&command).unwrap_or_default();
-                    let what = json.get("do").and_then(serde_json::Value::as_str);
-                    if let Err(error) = self.consensus().propose(command, PROPOSAL).await {
+                    let command_name = json.get("do").and_then(serde_json::Value::as_str);
+                    if let Err(error) = self.consensus().propose(command, PROPOSAL_TIMEOUT).await {
                         // The state changed after the decision, or the agent is stopping.
                         let routine =
                             matches!(error, ProposeError::Rejected(_) | ProposeError::Stopped { .. });
-                        warn_if!(!routine, %error, command = what, "could not commit a decision");
+                        warn_if!(!routine, %error, command = command_name, "could not commit a decision");
                     }
                 }
-                ClusterAction::AskBound { next, receipt } => self.ask_bound(state, next, receipt).await,
+                ClusterAction::AskBound { next, receipt } => self.query_promises(state, next, receipt).await,
                 ClusterAction::AskRelease {
                     epoch,
                     receipt,
                     wait_for,
                 } => {
-                    self.ask_release(state, epoch, receipt, wait_for);
+                    self.request_releases(state, epoch, receipt, wait_for);
                 }
-                ClusterAction::TurnOff { node, epoch } => self.turn_off(state, node, epoch),
+                ClusterAction::TurnOff { node, epoch } => self.power_off(state, node, epoch),
             }
         }
     }
 
-    async fn ask_bound(self: &Arc<Self>, state: &ClusterState, next: Epoch, receipt: Option<FenceReceipt>) {
-        let own = self.node.lease.bound_for(next, receipt.as_ref());
-        self.note_bound(self.node.id(), next, own);
+    async fn query_promises(self: &Arc<Self>, state: &ClusterState, next: Epoch, receipt: Option<FenceReceipt>) {
+        let own_remaining = self.node.lease.bound_for(next, receipt.as_ref());
+        self.record_promise(self.node.id(), next, own_remaining);
         let others = state
             .voters
             .all()
             .into_iter()
             .filter(|node| *node != self.node.id());
-        let mut questions: FuturesUnordered<_> = others
-            .map(|node| self.bound_of(state, node, next, receipt))
+        let mut queries: FuturesUnordered<_> = others
+            .map(|node| self.query_promise(state, node, next, receipt))
             .collect();
         // A dead voter never answers, so stop at a majority that is free.
-        let mut free: BTreeSet<NodeId> = own.is_zero().then(|| self.node.id()).into_iter().collect();
-        while !state.voters.majority(&free)
-            && let Some(answer) = questions.next().await
+        let mut free: BTreeSet<NodeId> = own_remaining.is_zero().then(|| self.node.id()).into_iter().collect();
+        while !state.voters.is_majority(&free)
+            && let Some(answer) = queries.next().await
         {
             free.extend(answer);
         }
         // Wake the loop to evaluate the replies immediately.
-        self.node.reports.announce();
+        self.node.reports.notify_watchers();
     }
 
     /// Returns `node` if it is no longer bound.
-    async fn bound_of(
+    async fn query_promise(
         &self,
         state: &ClusterState,
         node: NodeId,
@@ -280,27 +280,27 @@ impl Coordinator {
         let request = BoundRequest {
             envelope: Some(envelope(state, self.node.id(), node)),
             next_epoch: next.0,
-            receipt: encode(receipt),
+            receipt: encode_receipt(receipt),
         };
-        let reply = within(BOUND, client.bound(request)).await;
+        let reply = call_with_timeout(BOUND_TIMEOUT, client.bound(request)).await;
         let reply = reply.inspect_err(|error| {
             tracing::debug!(%node, error, "could not query the remaining time of the voter's promise");
         });
         let bound = Duration::from_nanos(reply.ok()?.bound_ns);
-        self.note_bound(node, next, bound);
+        self.record_promise(node, next, bound);
         bound.is_zero().then_some(node)
     }
 
-    fn note_bound(&self, node: NodeId, next: Epoch, bound: Duration) {
+    fn record_promise(&self, node: NodeId, next: Epoch, bound: Duration) {
         let now = self.node.clock.now();
-        let mut desk = self.desk();
-        if desk.epoch.next() == next {
-            desk.memory.bound.insert(node, (now, bound));
+        let mut inner = self.lock_inner();
+        if inner.epoch.next() == next {
+            inner.memory.bound.insert(node, (now, bound));
         }
     }
 
     /// Asks every member to release the old epoch. Replies are recorded asynchronously.
-    fn ask_release(
+    fn request_releases(
         self: &Arc<Self>,
         state: &ClusterState,
         epoch: Epoch,
@@ -310,23 +310,23 @@ impl Coordinator {
         let now = self.node.clock.now();
         let members: Vec<NodeId> = state.members.keys().copied().collect();
         {
-            let mut desk = self.desk();
-            let fresh = Round {
+            let mut inner = self.lock_inner();
+            let new_round = ReleaseRound {
                 epoch,
                 started: now,
                 asked: now,
                 released: Default::default(),
                 pending: Default::default(),
             };
-            let mut round = desk
+            let mut round = inner
                 .memory
                 .round
                 .take()
                 .filter(|round| round.epoch == epoch)
-                .unwrap_or(fresh);
+                .unwrap_or(new_round);
             round.asked = now;
             round.pending = members.iter().copied().collect();
-            desk.memory.round = Some(round);
+            inner.memory.round = Some(round);
         }
         tracing::info!(%epoch, receipt = receipt.is_some(), "asking the members to release the old epoch");
         for member in members {
@@ -334,21 +334,21 @@ impl Coordinator {
             let state = state.clone();
             tokio::spawn(async move {
                 let answer = coordinator
-                    .release_of(&state, member, epoch, receipt, wait_for)
+                    .request_release(&state, member, epoch, receipt, wait_for)
                     .await;
-                coordinator.note_release(member, epoch, answer);
+                coordinator.record_release(member, epoch, answer);
             });
         }
     }
 
-    async fn release_of(
+    async fn request_release(
         &self,
         state: &ClusterState,
         node: NodeId,
         epoch: Epoch,
         receipt: Option<FenceReceipt>,
         wait_for: Option<Lsn>,
-    ) -> Result<Released, String> {
+    ) -> Result<ReleaseOutcome, String> {
         if node == self.node.id() {
             return release(&self.node, epoch, receipt, wait_for).await;
         }
@@ -357,49 +357,49 @@ impl Coordinator {
         let request = ReleaseRequest {
             envelope: Some(envelope(state, self.node.id(), node)),
             epoch: epoch.0,
-            receipt: encode(receipt),
+            receipt: encode_receipt(receipt),
             wait_for_lsn: wait_for.map_or(0, |lsn| lsn.0),
         };
-        let reply = within(RELEASE, client.release(request)).await?;
+        let reply = call_with_timeout(RELEASE_TIMEOUT, client.release(request)).await?;
         match reply.answer {
             Some(release_reply::Answer::Pledged(pledged)) => {
                 let position = pledged.position.map(|position| Position {
                     timeline: TimelineId(position.timeline),
                     lsn: Lsn(position.lsn),
                 });
-                Ok(Released::Pledged(Release {
+                Ok(ReleaseOutcome::Pledged(Release {
                     data: pledged.data.map(DataId),
                     newest_timeline: pledged.newest_timeline.map(TimelineId),
                     ..Release::at(position)
                 }))
             }
-            Some(release_reply::Answer::BoundNs(bound)) => Ok(Released::Bound(Duration::from_nanos(bound))),
+            Some(release_reply::Answer::BoundNs(bound)) => Ok(ReleaseOutcome::Bound(Duration::from_nanos(bound))),
             Some(release_reply::Answer::Failed(error)) => Err(error),
             None => Err("empty response".to_owned()),
         }
     }
 
-    fn note_release(&self, node: NodeId, epoch: Epoch, answer: Result<Released, String>) {
-        let mut desk = self.desk();
-        let Some(round) = desk.memory.round.as_mut().filter(|round| round.epoch == epoch) else {
+    fn record_release(&self, node: NodeId, epoch: Epoch, answer: Result<ReleaseOutcome, String>) {
+        let mut inner = self.lock_inner();
+        let Some(round) = inner.memory.round.as_mut().filter(|round| round.epoch == epoch) else {
             return;
         };
         round.pending.remove(&node);
         match answer {
-            Ok(Released::Pledged(release)) => {
+            Ok(ReleaseOutcome::Pledged(release)) => {
                 round.released.insert(node, release);
             }
-            Ok(Released::Bound(bound)) => {
+            Ok(ReleaseOutcome::Bound(bound)) => {
                 tracing::debug!(%node, ?bound, "voter is still bound by its promise")
             }
             Err(error) => tracing::debug!(%node, error, "could not obtain a pledge from the voter"),
         }
-        drop(desk);
-        self.node.reports.announce();
+        drop(inner);
+        self.node.reports.notify_watchers();
     }
 }
 
-fn encode(receipt: Option<FenceReceipt>) -> Vec<u8> {
+fn encode_receipt(receipt: Option<FenceReceipt>) -> Vec<u8> {
     receipt
         .and_then(|receipt| serde_json::to_vec(&receipt).ok())
         .unwrap_or_default()

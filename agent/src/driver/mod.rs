@@ -8,45 +8,45 @@
 //! * The node loop never waits for an action. It keeps observing, explaining and updating its heartbeat.
 
 mod announce;
-mod at_work;
+mod action_task;
 mod bootstrap;
 pub mod certificate;
 pub mod coordinator;
-mod copying;
-mod leaving;
-mod marks;
+mod copy;
+mod host_shutdown;
+mod data_state;
 pub mod node;
 pub mod node_loop;
 mod overview;
-mod own_server;
+mod local_server;
 pub mod passwords;
 mod peers;
-mod perform;
-mod promoting;
+mod actions;
+mod promote;
 pub mod publisher;
 mod reinit;
 mod replay_conflicts;
 pub mod reporter;
-mod restoring;
+mod restore;
 mod retry_log;
 mod single_flight;
-mod starting;
+mod start;
 mod state_follower;
 mod stonith;
 pub mod supervision;
 mod switchover;
-pub mod upgrading;
+pub mod upgrade;
 pub mod wal_backlog;
-pub mod watchman;
+pub mod health_monitor;
 
 pub use announce::announce;
-pub use leaving::{leave, shut_server};
+pub use host_shutdown::{prepare_host_shutdown, stop_instance};
 pub use state_follower::follow_state;
 
 pub use overview::{DriverOverview, Reports};
-pub use own_server::DriverServer;
-pub use perform::note;
-pub(crate) use restoring::take_up as take_up_restored;
+pub use local_server::DriverServer;
+pub use actions::record_event;
+pub(crate) use restore::resume_wal_supply as take_up_restored;
 pub use stonith::DriverDevices;
 
 use agent_core::time::MonoTime;

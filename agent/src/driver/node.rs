@@ -1,26 +1,26 @@
 //! The state of the local node that the driver's tasks share.
 
-use super::marks::{Marks, MarksFile};
-use super::restoring::{RestoredFile, RestoredMark};
+use super::data_state::{DataState, DataStateFile};
+use super::restore::{RestoreMarkerFile, RestoreMarker};
 use super::retry_log::Failures;
 use super::single_flight::SingleFlight;
 use super::{Clock, Reports};
 use crate::lease::Lease;
-use crate::neighbours::{Hooks, Moment, Poolers};
+use crate::integrations::{Hooks, HookEvent, Poolers};
 use agent_core::cluster::{Release, SyncRule};
-use agent_core::decide::node::{BackupSight, Conf, Effect, NodeMemory, Rung};
+use agent_core::decide::node::{RestorableBackup, Conf, Effect, NodeMemory, CopySource};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::{Lsn, WalScan};
 use agent_core::reason::Reason;
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
 use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation, Preparation, Progress};
-use agent_core::vitals::Vitals;
+use agent_core::probe_results::ProbeResults;
 use agent_fencing::Fencer;
-use agent_fencing::kernel_lease::KernelLeasing;
+use agent_fencing::kernel_lease::KernelLeaseSetup;
 use agent_fencing::stonith::Stonith;
 use agent_fencing::watchdog::Watchdog;
-use agent_ports::links::Connector;
+use agent_ports::connections::Connector;
 use agent_ports::{Consensus, Restores};
 use agent_postgres::{Credentials, Instance, Recovery, ServerConf};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,9 +40,9 @@ pub struct Node {
     pub reports: Reports,
     /// The progress of the procedures that this node is executing.
     pub meters: agent_runner::Meters,
-    pub server: Option<ServerSide>,
+    pub server: Option<ManagedServer>,
     /// The packet filter that blocks clients when the lease expires.
-    pub kernel_lease: KernelLeasing,
+    pub kernel_lease: KernelLeaseSetup,
     /// The machine's watchdog, if one is configured.
     pub watchdog: Option<Watchdog>,
     /// The devices with which this node can power off other nodes.
@@ -62,19 +62,19 @@ pub struct Node {
     /// Notified when this node's report has changed and should be sent immediately.
     pub report_now: Notify,
     /// Notified when the node starts or stops accepting writes.
-    pub gate_turned: Notify,
+    pub gate_changed: Notify,
     /// Notified when the server's roles may lack the cluster's passwords.
-    pub roles_are_due: Notify,
+    pub passwords_outdated: Notify,
     /// Notified when the node loop should run again immediately.
-    pub look_now: Notify,
+    pub wake_loop: Notify,
     /// Never held during disk I/O, because the node loop locks it in every iteration.
-    pub(super) desk: Mutex<Desk>,
+    pub(super) driver_state: Mutex<DriverState>,
     /// Locked while the file is being written.
-    marks: tokio::sync::Mutex<MarksFile>,
+    data_state_file: tokio::sync::Mutex<DataStateFile>,
 }
 
 /// Values that are specific to this start of the agent.
-pub struct Start {
+pub struct NodeStartup {
     pub clock: Clock,
     pub incarnation: u64,
     /// Opens connections to other agents.
@@ -83,20 +83,20 @@ pub struct Start {
 
 /// The fencing layers that do not depend on the fenced node's agent.
 #[derive(Default)]
-pub struct Guards {
-    pub kernel_lease: KernelLeasing,
+pub struct FencingLayers {
+    pub kernel_lease: KernelLeaseSetup,
     pub watchdog: Option<Watchdog>,
     pub stonith: Stonith,
 }
 
 /// The local server and its fencer.
-pub struct ServerSide {
+pub struct ManagedServer {
     pub instance: Instance,
     pub fencer: Fencer,
     /// The latest results of the health probes.
-    pub vitals: watch::Sender<Vitals>,
+    pub probe_results: watch::Sender<ProbeResults>,
     /// Held during each operation on the server. It protects the record of the applied configuration.
-    pub(super) hands: tokio::sync::Mutex<Hands>,
+    pub(super) operation_lock: tokio::sync::Mutex<AppliedConf>,
     /// The disconnection from the upstream for a pledge.
     pub(super) pledging: SingleFlight<Epoch, Release>,
     /// Held while the agent archives or removes WAL for the server.
@@ -106,14 +106,14 @@ pub struct ServerSide {
 /// An operation that may block for long. It runs outside the node loop, because health checks fail when the loop
 /// stalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Errand {
+pub(super) enum BackgroundTask {
     OpenGate,
     MarkSync,
     Checkpoint,
     Propose,
     Slots,
     LogicalSlots,
-    LookForBackup,
+    SearchBackup,
     MarkConsistent,
     ArchiveHistory,
     ReplayConflicts,
@@ -122,51 +122,51 @@ pub(super) enum Errand {
     Fence,
 }
 
-impl Errand {
+impl BackgroundTask {
     /// Completes the message "could not ...".
     pub(super) fn action(self) -> &'static str {
         match self {
-            Errand::OpenGate => "start accepting writes",
-            Errand::MarkSync => "mark the change of the synchronous set in the WAL",
-            Errand::Checkpoint => "prepare the switchover",
-            Errand::Propose => "update the cluster state",
-            Errand::Slots => "maintain the physical replication slots",
-            Errand::LogicalSlots => "maintain the logical replication slots",
-            Errand::LookForBackup => "search for a backup",
-            Errand::MarkConsistent => "mark the data directory as consistent",
-            Errand::ArchiveHistory => "archive the timeline history",
-            Errand::ReplayConflicts => "terminate the sessions that block replay",
-            Errand::RestoreAgentLines => "restore the agent's lines in the configuration files",
-            Errand::ScanWal => "find the end of WAL",
-            Errand::Fence => "fence the server",
+            BackgroundTask::OpenGate => "start accepting writes",
+            BackgroundTask::MarkSync => "mark the change of the synchronous set in the WAL",
+            BackgroundTask::Checkpoint => "prepare the switchover",
+            BackgroundTask::Propose => "update the cluster state",
+            BackgroundTask::Slots => "maintain the physical replication slots",
+            BackgroundTask::LogicalSlots => "maintain the logical replication slots",
+            BackgroundTask::SearchBackup => "search for a backup",
+            BackgroundTask::MarkConsistent => "mark the data directory as consistent",
+            BackgroundTask::ArchiveHistory => "archive the timeline history",
+            BackgroundTask::ReplayConflicts => "terminate the sessions that block replay",
+            BackgroundTask::RestoreAgentLines => "restore the agent's lines in the configuration files",
+            BackgroundTask::ScanWal => "find the end of WAL",
+            BackgroundTask::Fence => "fence the server",
         }
     }
 }
 
 /// The configuration that was last applied to the server, or `None` if it is unknown.
 #[derive(Default)]
-pub(super) struct Hands {
+pub(super) struct AppliedConf {
     pub conf: Option<Conf>,
 }
 
 /// The driver's mutable state.
-pub(super) struct Desk {
+pub(super) struct DriverState {
     pub memory: NodeMemory,
     /// The state of the data directory during an in-place restore.
-    pub restored: Option<RestoredMark>,
-    pub restored_file: RestoredFile,
+    pub restored: Option<RestoreMarker>,
+    pub restored_file: RestoreMarkerFile,
     /// Since when this standby has been streaming without interruption.
     pub streaming_since: Option<MonoTime>,
     /// Since when this standby has had an upstream without streaming steadily. The next field is its last observed end
     /// of WAL.
     pub without_stream_since: Option<MonoTime>,
-    pub reached: Option<Lsn>,
+    pub last_wal_end: Option<Lsn>,
     /// The time and result of the last search for a backup.
-    pub backup: Option<(MonoTime, Option<BackupSight>)>,
+    pub backup: Option<(MonoTime, Option<RestorableBackup>)>,
     /// The reasons for choosing the source of the copy in progress.
-    pub copied_because: Vec<Reason>,
+    pub copy_reasons: Vec<Reason>,
     /// The source of the last copy, kept until the standby streams steadily.
-    pub came_by: Option<Rung>,
+    pub last_copy_source: Option<CopySource>,
     pub reinit: super::reinit::Reinit,
     /// The name of the long job that is running on the data directory.
     pub job: Option<String>,
@@ -187,36 +187,36 @@ pub(super) struct Desk {
     /// The rolling restart during which the server had to be killed.
     pub killed_for: Option<agent_core::ids::RequestId>,
     /// The running background tasks. At most one of each kind runs at a time.
-    pub errands: BTreeSet<Errand>,
+    pub background_tasks: BTreeSet<BackgroundTask>,
     /// The failures of each background task since its last success.
-    pub errand_failures: BTreeMap<Errand, Failures>,
+    pub task_failures: BTreeMap<BackgroundTask, Failures>,
     /// An epoch, and the number of failed rewinds in it.
     pub rewind_failures: (Epoch, u32),
     pub wal_scan: Option<(super::bootstrap::ScanKey, WalScan)>,
     pub receipt: Option<FenceReceipt>,
-    pub trouble: Option<String>,
+    pub last_error: Option<String>,
     pub explain: Vec<Reason>,
 }
 
 impl Node {
     /// Creates the node and loads the persisted state of its data directory.
     pub fn new(
-        start: Start,
+        start: NodeStartup,
         consensus: Arc<dyn Consensus>,
         lease: Lease,
         server: Option<(Instance, Fencer)>,
-        guards: Guards,
+        layers: FencingLayers,
         state_dir: &Path,
     ) -> Arc<Node> {
-        let Start {
+        let NodeStartup {
             clock,
             incarnation,
             connector,
         } = start;
-        let marks = MarksFile::new(state_dir);
-        let known = marks.load();
-        let restored_file = RestoredFile::new(state_dir);
-        let (restored, unknown) = match restored_file.load() {
+        let data_state_file = DataStateFile::new(state_dir);
+        let stored = data_state_file.load();
+        let restored_file = RestoreMarkerFile::new(state_dir);
+        let (restored, restore_state_unknown) = match restored_file.load() {
             Ok(restored) => (restored, false),
             Err(error) => {
                 // If restored data were started normally, it could be mistaken for the cluster's data.
@@ -228,9 +228,9 @@ impl Node {
             }
         };
         let memory = NodeMemory {
-            lineage: known.lineage,
-            broken: known.broken || unknown,
-            rewound: known.rewound,
+            lineage: stored.lineage,
+            broken: stored.broken || restore_state_unknown,
+            rewound: stored.rewound,
             start: incarnation,
             restored: restored.as_ref().map(|mark| mark.data().clone()),
             ..NodeMemory::default()
@@ -243,17 +243,17 @@ impl Node {
             lease,
             reports: Reports::new(clock),
             meters: Default::default(),
-            server: server.map(|(instance, fencer)| ServerSide {
+            server: server.map(|(instance, fencer)| ManagedServer {
                 instance,
                 fencer,
-                vitals: watch::channel(Vitals::default()).0,
-                hands: Default::default(),
+                probe_results: watch::channel(ProbeResults::default()).0,
+                operation_lock: Default::default(),
                 pledging: Default::default(),
                 wal_backlog: Default::default(),
             }),
-            kernel_lease: guards.kernel_lease,
-            watchdog: guards.watchdog,
-            stonith: guards.stonith,
+            kernel_lease: layers.kernel_lease,
+            watchdog: layers.watchdog,
+            stonith: layers.stonith,
             archive: OnceLock::new(),
             restores: OnceLock::new(),
             hooks: OnceLock::new(),
@@ -261,20 +261,20 @@ impl Node {
             observed: watch::channel(None).0,
             heartbeat: watch::channel(clock.now()).0,
             report_now: Notify::new(),
-            gate_turned: Notify::new(),
-            roles_are_due: Notify::new(),
-            look_now: Notify::new(),
-            marks: tokio::sync::Mutex::new(marks),
-            desk: Mutex::new(Desk {
+            gate_changed: Notify::new(),
+            passwords_outdated: Notify::new(),
+            wake_loop: Notify::new(),
+            data_state_file: tokio::sync::Mutex::new(data_state_file),
+            driver_state: Mutex::new(DriverState {
                 memory,
                 restored,
                 restored_file,
                 streaming_since: None,
                 without_stream_since: None,
-                reached: None,
+                last_wal_end: None,
                 backup: None,
-                copied_because: Vec::new(),
-                came_by: None,
+                copy_reasons: Vec::new(),
+                last_copy_source: None,
                 reinit: Default::default(),
                 job: None,
                 promoted: None,
@@ -285,20 +285,20 @@ impl Node {
                 started: None,
                 restarting: false,
                 killed_for: None,
-                errands: BTreeSet::new(),
-                errand_failures: BTreeMap::new(),
+                background_tasks: BTreeSet::new(),
+                task_failures: BTreeMap::new(),
                 rewind_failures: (Epoch(0), 0),
                 wal_scan: None,
                 receipt: None,
-                trouble: None,
+                last_error: None,
                 explain: Vec::new(),
             }),
         })
     }
 
     /// Allows a server that is running at bootstrap to be adopted without a restart.
-    pub fn keep_running(&self) {
-        self.desk().memory.keeps_running = true;
+    pub fn adopt_running_server(&self) {
+        self.lock_state().memory.keeps_running = true;
     }
 
     #[must_use]
@@ -306,34 +306,34 @@ impl Node {
         self.consensus.node_id()
     }
 
-    pub(super) fn desk(&self) -> MutexGuard<'_, Desk> {
-        self.desk.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock_state(&self) -> MutexGuard<'_, DriverState> {
+        self.driver_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs the hooks for `moment`. Waits only for those with `wait = true`.
-    pub(super) async fn tell(&self, moment: Moment) {
+    pub(super) async fn run_hooks(&self, moment: HookEvent) {
         let state = self.consensus.state();
         // Hooks direct clients, and a cluster that rejects them must not attract them.
-        let concerns_clients = !matches!(moment, Moment::BeforeRestart | Moment::Restart);
+        let concerns_clients = !matches!(moment, HookEvent::BeforeRestart | HookEvent::Restart);
         if let Some(hooks) = self
             .hooks
             .get()
             .filter(|_| !concerns_clients || state.clients.refused.is_none())
         {
-            hooks.tell(moment, state.epoch).await;
+            hooks.notify(moment, state.epoch).await;
         }
     }
 
     /// Returns whether this node has pledged that its server receives no WAL until the next grant. A standby cluster
     /// grants no epoch, so its nodes are exempt.
-    pub(super) fn has_pledged_to_stay_cut(&self) -> bool {
+    pub(super) fn must_stay_disconnected(&self) -> bool {
         let state = self.consensus.state();
-        self.lease.status().pledge > state.epoch && !state.follows_another_site()
+        self.lease.status().pledge > state.epoch && !state.is_standby_cluster()
     }
 
     /// Returns whether this node currently accepts clients as the primary.
     #[must_use]
-    pub fn serves(&self) -> bool {
+    pub fn accepts_clients(&self) -> bool {
         self.writable().is_some() && self.consensus.state().clients.refused.is_none()
     }
 
@@ -348,33 +348,33 @@ impl Node {
     /// Returns whether the write gate is open for `epoch`.
     #[must_use]
     pub fn gate_open(&self, epoch: Epoch) -> bool {
-        self.desk().memory.gate == Some(epoch)
+        self.lock_state().memory.gate == Some(epoch)
     }
 
     /// Opens the write gate for an epoch, or closes it with `None`.
-    pub(super) fn turn_gate(&self, open: Option<Epoch>) {
-        self.desk().memory.gate = open;
-        self.gate_turned.notify_one();
+    pub(super) fn set_write_gate(&self, open: Option<Epoch>) {
+        self.lock_state().memory.gate = open;
+        self.gate_changed.notify_one();
     }
 
     /// Raises or clears the alert for `effect`.
     pub fn report_effect(&self, effect: Effect, error: Option<String>) {
         let before = match error.clone() {
-            Some(error) => self.desk().memory.failing_effects.insert(effect, error),
-            None => self.desk().memory.failing_effects.remove(&effect),
+            Some(error) => self.lock_state().memory.failing_effects.insert(effect, error),
+            None => self.lock_state().memory.failing_effects.remove(&effect),
         };
         if let (None, Some(error)) = (&before, &error) {
             tracing::warn!("{error}");
         }
         if before != error {
-            self.look_now.notify_one();
+            self.wake_loop.notify_one();
         }
     }
 
     /// Returns the reasons for this node's last decision.
     #[must_use]
     pub fn explain(&self) -> Vec<Reason> {
-        self.desk().explain.clone()
+        self.lock_state().explain.clone()
     }
 
     /// Returns the other nodes' reports that are no older than `age`.
@@ -388,30 +388,30 @@ impl Node {
     }
 
     /// Stores a fence receipt and reports it to the coordinator immediately.
-    pub(super) fn give_receipt(&self, receipt: FenceReceipt) {
-        let mut desk = self.desk();
-        if desk
+    pub(super) fn record_receipt(&self, receipt: FenceReceipt) {
+        let mut driver_state = self.lock_state();
+        if driver_state
             .receipt
             .is_none_or(|old| (old.epoch, old.incarnation) <= (receipt.epoch, receipt.incarnation))
         {
             // Keep the receipt of a clean shutdown. It has the end of WAL, which a later receipt for the same epoch may
             // lack.
-            let keep = desk
+            let keep_old = driver_state
                 .receipt
                 .is_some_and(|old| old.epoch == receipt.epoch && old.clean_end.is_some());
-            if !keep {
-                desk.receipt = Some(receipt);
+            if !keep_old {
+                driver_state.receipt = Some(receipt);
             }
         }
-        drop(desk);
+        drop(driver_state);
         self.report_now.notify_one();
     }
 }
 
 impl Node {
     /// Records the lineage of the data directory and whether it is unusable. Only the caller waits for the disk.
-    pub(super) async fn mark(&self, lineage: Option<Epoch>, broken: bool) -> std::io::Result<()> {
-        self.keep(|_| Marks {
+    pub(super) async fn set_data_state(&self, lineage: Option<Epoch>, broken: bool) -> std::io::Result<()> {
+        self.update_data_state(|_| DataState {
             lineage,
             broken,
             rewound: false,
@@ -421,7 +421,7 @@ impl Node {
 
     /// Records that a rewind or restore finished in `epoch`, and that the data needs more WAL to become consistent.
     pub(super) async fn mark_rewound(&self, epoch: Epoch) -> std::io::Result<()> {
-        self.keep(|_| Marks {
+        self.update_data_state(|_| DataState {
             lineage: Some(epoch),
             broken: false,
             rewound: true,
@@ -431,32 +431,32 @@ impl Node {
 
     /// Records that the data is consistent, which a server proves by accepting sessions.
     pub(super) async fn mark_consistent(&self) -> std::io::Result<()> {
-        self.keep(|marks| Marks {
+        self.update_data_state(|data_state_file| DataState {
             rewound: false,
-            ..marks
+            ..data_state_file
         })
         .await
     }
 
     /// Applies `change` to the data state, first on disk and then in memory.
-    pub(super) async fn keep(&self, change: impl FnOnce(Marks) -> Marks) -> std::io::Result<()> {
-        let file = self.marks.lock().await;
-        let before = self.desk().marked();
-        let marks = change(before);
-        if marks != before {
+    pub(super) async fn update_data_state(&self, change: impl FnOnce(DataState) -> DataState) -> std::io::Result<()> {
+        let file = self.data_state_file.lock().await;
+        let before = self.lock_state().data_state();
+        let updated = change(before);
+        if updated != before {
             let file = file.clone();
-            on_disk(move || file.store(marks)).await?;
-            let mut desk = self.desk();
-            desk.memory.lineage = marks.lineage;
-            desk.memory.broken = marks.broken;
-            desk.memory.rewound = marks.rewound;
+            run_blocking(move || file.store(updated)).await?;
+            let mut driver_state = self.lock_state();
+            driver_state.memory.lineage = updated.lineage;
+            driver_state.memory.broken = updated.broken;
+            driver_state.memory.rewound = updated.rewound;
         }
         Ok(())
     }
 }
 
 /// Runs disk I/O on a blocking thread, so that only the caller waits for it.
-pub(super) async fn on_disk<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
     tokio::task::spawn_blocking(work)
@@ -464,9 +464,9 @@ pub(super) async fn on_disk<T: Send + 'static>(
         .map_err(std::io::Error::other)?
 }
 
-impl Desk {
-    pub(super) fn marked(&self) -> Marks {
-        Marks {
+impl DriverState {
+    pub(super) fn data_state(&self) -> DataState {
+        DataState {
             lineage: self.memory.lineage,
             broken: self.memory.broken,
             rewound: self.memory.rewound,
@@ -474,12 +474,12 @@ impl Desk {
     }
 
     /// Drops the WAL marker of a synchronous set change unless it belongs to `rule`.
-    pub(super) fn keep_mark_only_for(&mut self, rule: Option<&SyncRule>) {
+    pub(super) fn retain_sync_mark_for(&mut self, rule: Option<&SyncRule>) {
         if self
             .memory
             .sync_mark
             .as_ref()
-            .is_some_and(|(marked, _)| Some(marked) != rule)
+            .is_some_and(|(marked_rule, _)| Some(marked_rule) != rule)
         {
             self.memory.sync_mark = None;
         }
@@ -488,11 +488,11 @@ impl Desk {
 
 /// Converts the core's configuration to the form that `agent_postgres` uses.
 pub(super) fn server_conf(conf: &Conf) -> ServerConf {
-    started_conf(conf, None)
+    startup_conf(conf, None)
 }
 
 /// Like [`server_conf`], for a server start. `recovery` is the target at which a restored server pauses.
-pub(super) fn started_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerConf {
+pub(super) fn startup_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerConf {
     ServerConf {
         upstream: conf.upstream.clone(),
         other_upstreams: Vec::new(),

@@ -3,7 +3,7 @@
 use super::Clock;
 use super::coordinator::Coordinator;
 use super::node::Node;
-use super::peers::{Peers, envelope, within};
+use super::peers::{Peers, envelope, call_with_timeout};
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
 use agent_core::time::MonoTime;
@@ -34,15 +34,15 @@ impl Reports {
     }
 
     /// Stores a report that was made `age` ago, unless a newer one exists.
-    pub fn take(&self, report: NodeReport, age: Duration) {
+    pub fn record(&self, report: NodeReport, age: Duration) {
         if self.insert(report, age) {
-            self.announce();
+            self.notify_watchers();
         }
     }
 
     /// Stores this node's current report without notifying watchers.
-    pub(super) fn take_quietly(&self, own: NodeReport) {
-        self.insert(own, Duration::ZERO);
+    pub(super) fn record_own(&self, own_report: NodeReport) {
+        self.insert(own_report, Duration::ZERO);
     }
 
     fn insert(&self, report: NodeReport, age: Duration) -> bool {
@@ -51,7 +51,7 @@ impl Reports {
         let at = MonoTime(now.0.saturating_sub(age));
         let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
         let known = view.reports.get(&report.node);
-        if known.is_some_and(|(seen, old)| old.incarnation > report.incarnation || *seen > at) {
+        if known.is_some_and(|(stored_at, old)| old.incarnation > report.incarnation || *stored_at > at) {
             return false;
         }
         Arc::make_mut(&mut view)
@@ -60,7 +60,7 @@ impl Reports {
         true
     }
 
-    pub(super) fn announce(&self) {
+    pub(super) fn notify_watchers(&self) {
         self.arrived.send_modify(|count| *count += 1);
     }
 
@@ -71,7 +71,7 @@ impl Reports {
     }
 
     /// Drops the reports of nodes that are no longer members.
-    pub fn keep(&self, is_member: impl Fn(NodeId) -> bool) {
+    pub fn retain_members(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
         if view.reports.keys().any(|node| !is_member(*node)) {
             Arc::make_mut(&mut view)
@@ -102,7 +102,7 @@ pub struct DriverOverview {
 }
 
 /// How long the Raft leader may take to return its reasons.
-const EXPLAIN: Duration = Duration::from_secs(2);
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl DriverOverview {
     #[must_use]
@@ -114,12 +114,12 @@ impl DriverOverview {
         }
     }
 
-    async fn ask_leader(&self) -> Result<Vec<Reason>, ProposeError> {
+    async fn fetch_leader_reasons(&self) -> Result<Vec<Reason>, ProposeError> {
         if self.node.consensus.leads() {
             return Ok(self.coordinator.reasons());
         }
         let no_leader = |detail: String| ProposeError::NoLeader {
-            waited: EXPLAIN,
+            waited: EXPLAIN_TIMEOUT,
             detail,
         };
         let leader = self.node.consensus.raft_leader();
@@ -131,7 +131,7 @@ impl DriverOverview {
         let request = ExplainRequest {
             envelope: Some(envelope(&state, self.node.id(), leader)),
         };
-        let reply = within(EXPLAIN, client.explain(request))
+        let reply = call_with_timeout(EXPLAIN_TIMEOUT, client.explain(request))
             .await
             .map_err(no_leader)?;
         if !reply.leads {
@@ -154,7 +154,7 @@ impl Overview for DriverOverview {
     }
 
     fn explain(&self) -> BoxFuture<'_, Result<Vec<Reason>, ProposeError>> {
-        Box::pin(self.ask_leader())
+        Box::pin(self.fetch_leader_reasons())
     }
 
     fn explain_node(&self) -> Vec<Reason> {

@@ -13,40 +13,40 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a running server still lacks the passwords of the cluster state in `view`.
 pub(super) fn are_pending(node: &Node, view: &NodeView<'_>) -> bool {
     let wanted = credentials(&view.state);
     matches!(view.pg.server, Server::Primary(_) | Server::Standby(_))
-        && node.desk().credentials.as_ref().is_some_and(|it| *it != wanted)
+        && node.lock_state().credentials.as_ref().is_some_and(|it| *it != wanted)
 }
 
-/// Runs until shutdown. `known` is what the server was last given; the replicated state may already be newer.
-pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: watch::Receiver<bool>) {
+/// Runs until shutdown. `current` is what the server was last given; the replicated state may already be newer.
+pub async fn apply_changes(node: Arc<Node>, mut current: Credentials, mut stop: watch::Receiver<bool>) {
     let Some(server) = &node.server else { return };
     let mut states = node.consensus.watch();
     let mut pending = false;
     let mut failures = Failures::default();
-    node.desk().credentials = Some(known.clone());
+    node.lock_state().credentials = Some(current.clone());
     loop {
         let wanted = credentials(&states.borrow_and_update());
-        if wanted != known {
+        if wanted != current {
             server.instance.set_credentials(wanted.clone());
-            known = wanted;
+            current = wanted;
             pending = true;
         }
         if pending {
             // Actions also write the server's configuration, so take the operation lock.
-            let _hands = server.hands.lock().await;
+            let _operation_guard = server.operation_lock.lock().await;
             let started = node.clock.now();
-            match server.instance.take_up_credentials().await {
+            match server.instance.apply_credentials().await {
                 Ok(()) => {
                     pending = false;
                     failures = Failures::default();
                     node.report_effect(Effect::Passwords, None);
-                    node.desk().credentials = Some(known.clone());
-                    node.look_now.notify_one();
+                    node.lock_state().credentials = Some(current.clone());
+                    node.wake_loop.notify_one();
                     tracing::info!("applied new passwords for connections between the cluster's servers");
                 }
                 Err(error) => {
@@ -58,8 +58,8 @@ pub async fn keep_in_step(node: Arc<Node>, mut known: Credentials, mut stop: wat
         }
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(AGAIN), if pending => {}
-            () = node.roles_are_due.notified() => pending = true,
+            () = tokio::time::sleep(RETRY_INTERVAL), if pending => {}
+            () = node.passwords_outdated.notified() => pending = true,
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }

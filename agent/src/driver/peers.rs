@@ -2,8 +2,8 @@
 
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
-use agent_core::units::Span;
-use agent_ports::links::Connector;
+use agent_core::units::HumanDuration;
+use agent_ports::connections::Connector;
 use proto::supervision::Envelope;
 use proto::supervision::supervision_client::SupervisionClient;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub(super) struct Peers {
     channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
 }
 
-const CONNECT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Peers {
     pub(super) fn new(connector: &Connector) -> Peers {
@@ -31,16 +31,16 @@ impl Peers {
     pub(super) fn client(&self, state: &ClusterState, node: NodeId) -> Option<SupervisionClient<Channel>> {
         let peer = &state.members.get(&node)?.peer;
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = channels
+        let cached = channels
             .get(&node)
             .filter(|(address, _)| address == peer)
             .map(|(_, channel)| channel.clone());
-        let channel = match known {
+        let channel = match cached {
             Some(channel) => channel,
             None => {
                 let endpoint = Endpoint::from_shared(format!("http://{peer}"))
                     .ok()?
-                    .connect_timeout(CONNECT)
+                    .connect_timeout(CONNECT_TIMEOUT)
                     .tcp_nodelay(true)
                     .http2_keep_alive_interval(Duration::from_secs(1))
                     .keep_alive_timeout(Duration::from_secs(2))
@@ -65,13 +65,13 @@ pub(super) fn envelope(state: &ClusterState, from: NodeId, to: NodeId) -> Envelo
 }
 
 /// Awaits a gRPC call for at most `deadline`.
-pub(super) async fn within<T>(
+pub(super) async fn call_with_timeout<T>(
     deadline: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, String> {
     match tokio::time::timeout(deadline, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {}", Span(deadline))),
+        Err(_) => Err(format!("no response within {}", HumanDuration(deadline))),
     }
 }

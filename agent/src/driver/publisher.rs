@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How often the snapshot is refreshed if no event triggers it.
-const EVERY: Duration = Duration::from_millis(250);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// Events within this time are combined into one snapshot.
-const TOGETHER: Duration = Duration::from_millis(5);
+const DEBOUNCE: Duration = Duration::from_millis(5);
 
 /// Builds a current snapshot.
 #[must_use]
@@ -19,14 +19,14 @@ pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSna
         .borrow()
         .as_ref()
         .and_then(|(_, pg)| pg.postmaster_pid);
-    let is_known = previous
+    let same_postmaster = previous
         .probe
         .as_ref()
         .is_some_and(|probe| probe.pg.postmaster_pid == postmaster);
-    let known_start = previous.server_started.filter(|_| is_known);
+    let cached_start = previous.server_started.filter(|_| same_postmaster);
     let state = node.consensus.state();
     let lease = node.lease.status();
-    let held = lease.deadline.filter(|_| state.holder == Some(node.id()));
+    let lease_deadline = lease.deadline.filter(|_| state.holder == Some(node.id()));
     // A witness has no node loop that could hang.
     let heartbeat = if node.server.is_some() {
         *node.heartbeat.borrow()
@@ -44,13 +44,13 @@ pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSna
         last_known: LastKnown::after(previous),
         patroni_compatible: previous.patroni_compatible,
         taken: agent_ports::wall_time::stamp(),
-        server_started: known_start.or_else(|| agent_postgres::process_start_time(postmaster?)),
-        lease: held.map(|deadline| HeldLease {
+        server_started: cached_start.or_else(|| agent_postgres::process_start_time(postmaster?)),
+        lease: lease_deadline.map(|deadline| HeldLease {
             epoch: lease.epoch,
             deadline,
         }),
         gate_open: node.gate_open(state.epoch),
-        fencing: node.server.as_ref().is_some_and(|server| server.fencer.at_work()),
+        fencing: node.server.as_ref().is_some_and(|server| server.fencer.is_busy()),
         heartbeat,
         view: node.reports.view(),
         raft_leader: node.consensus.raft_leader(),
@@ -74,14 +74,14 @@ pub async fn run(
         let previous = Arc::clone(&out.borrow());
         out.send_replace(Arc::new(snapshot(&node, &name, &previous)));
         tokio::select! {
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
             _ = state.changed() => {}
             _ = lease.changed() => {}
             _ = observed.changed() => {}
-            () = node.gate_turned.notified() => {}
+            () = node.gate_changed.notified() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        tokio::time::sleep(TOGETHER).await;
+        tokio::time::sleep(DEBOUNCE).await;
         state.mark_unchanged();
         lease.mark_unchanged();
         observed.mark_unchanged();

@@ -2,9 +2,9 @@
 //!
 //! Every check runs before the server stops: a standby that cannot be replaced keeps serving.
 
-use super::node::{Node, ServerSide};
-use super::perform::{PerformError, note, stop};
-use agent_core::cluster::{Command, ProcedureAct};
+use super::node::{Node, ManagedServer};
+use super::actions::{PerformError, record_event, stop};
+use agent_core::cluster::{Command, ProcedureCommand};
 use agent_core::decide::node::REINIT_REQUESTED;
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a failed volume check is reused by automatic retries, because the check measures every file.
-const RECHECK: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The proposal timeout is short, because the standby follows no new primary meanwhile.
-const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Local reinitialization state, in addition to the replicated request.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ pub(super) enum ReinitError {
     NotReplicated,
 }
 
-async fn blocking(instance: &Instance, work: fn(&Instance) -> Result<(), PgError>) -> Result<(), PgError> {
+async fn run_blocking_check(instance: &Instance, work: fn(&Instance) -> Result<(), PgError>) -> Result<(), PgError> {
     let instance = instance.clone();
     let done = tokio::task::spawn_blocking(move || work(&instance)).await;
     done.map_err(|error| PgError::Process {
@@ -69,16 +69,16 @@ async fn blocking(instance: &Instance, work: fn(&Instance) -> Result<(), PgError
 
 /// Checks that the volumes allow a new copy.
 pub(super) async fn check_volumes(instance: &Instance, delete_old_data: bool) -> Result<(), PgError> {
-    blocking(instance, Instance::check_movable).await?;
+    run_blocking_check(instance, Instance::check_movable).await?;
     if !delete_old_data {
-        blocking(instance, Instance::check_space_for_copy).await?;
+        run_blocking_check(instance, Instance::check_space_for_copy).await?;
     }
     Ok(())
 }
 
 pub(super) async fn set_data_aside(
     node: &Arc<Node>,
-    server: &ServerSide,
+    server: &ManagedServer,
     why: &str,
     source: &Upstream,
 ) -> Result<(), PerformError> {
@@ -86,15 +86,15 @@ pub(super) async fn set_data_aside(
     let epoch = state.epoch;
     let pg = node.observed.borrow().as_ref().map(|(_, pg)| Arc::clone(pg));
     let recorded = pg.as_ref().and_then(|pg| state.reinit_due(node.id(), pg));
-    let expected = why == REINIT_REQUESTED;
-    if expected && recorded.is_none() && !node.desk().memory.copy_ordered {
+    let is_requested = why == REINIT_REQUESTED;
+    if is_requested && recorded.is_none() && !node.lock_state().memory.copy_ordered {
         // The request was paused or canceled after the decision.
         return Ok(());
     }
     {
-        let desk = node.desk();
-        if let (None, None, Some((at, message))) = (recorded, desk.reinit.request, &desk.reinit.blocked)
-            && node.clock.now().since(*at) < RECHECK
+        let driver_state = node.lock_state();
+        if let (None, None, Some((at, message))) = (recorded, driver_state.reinit.request, &driver_state.reinit.blocked)
+            && node.clock.now().since(*at) < RECHECK_INTERVAL
         {
             return Err(ReinitError::StillBlocked(message.clone()).into());
         }
@@ -102,15 +102,15 @@ pub(super) async fn set_data_aside(
     if let Err(error) = server.instance.check_source(source).await {
         if source.outside {
             // The next attempt goes to the next server of the source cluster.
-            let mut desk = node.desk();
-            desk.memory.job_failed_at = Some(node.clock.now());
-            desk.memory.jobs_failed = desk.memory.jobs_failed.saturating_add(1);
+            let mut driver_state = node.lock_state();
+            driver_state.memory.job_failed_at = Some(node.clock.now());
+            driver_state.memory.jobs_failed = driver_state.memory.jobs_failed.saturating_add(1);
         }
         return Err(error.into());
     }
     let request = match recorded {
         Some(reinit) => {
-            let begin = ProcedureAct::BeginReinit {
+            let begin = ProcedureCommand::BeginReinit {
                 node: node.id(),
                 request: reinit.request.clone(),
                 old: pg.as_ref().and_then(|pg| pg.data),
@@ -123,8 +123,8 @@ pub(super) async fn set_data_aside(
             })
         }
         None => {
-            let mut desk = node.desk();
-            desk.reinit.request.take().filter(|_| desk.memory.copy_ordered)
+            let mut driver_state = node.lock_state();
+            driver_state.reinit.request.take().filter(|_| driver_state.memory.copy_ordered)
         }
     };
     let result = replace(node, server, why, source, epoch, request).await;
@@ -133,11 +133,11 @@ pub(super) async fn set_data_aside(
             error,
             PerformError::Postgres(PgError::NoSpaceForCopy { .. } | PgError::Unusable { .. })
         ) {
-            node.desk().reinit.blocked = Some((node.clock.now(), error.to_string()));
+            node.lock_state().reinit.blocked = Some((node.clock.now(), error.to_string()));
         }
         // A pending request would keep the standby from starting and from following a new primary.
         if let Some(reinit) = recorded {
-            let end = ProcedureAct::End {
+            let end = ProcedureCommand::End {
                 key: reinit.key(),
                 failure: Some(error.to_string()),
             };
@@ -146,24 +146,24 @@ pub(super) async fn set_data_aside(
                 tracing::warn!(%error, "could not record the failure of the reinitialization");
             }
         } else if request.is_some() {
-            node.desk().memory.copy_ordered = false;
-            note(node, "reinit-failed", error.to_string());
+            node.lock_state().memory.copy_ordered = false;
+            record_event(node, "reinit-failed", error.to_string());
         }
     }
     result
 }
 
-async fn propose(node: &Node, act: ProcedureAct) -> Result<(), ProposeError> {
+async fn propose(node: &Node, procedure_command: ProcedureCommand) -> Result<(), ProposeError> {
     let command = Command::Procedure {
         request: None,
-        act: Box::new(act),
+        act: Box::new(procedure_command),
         at: stamp(),
     };
-    node.consensus.propose(command, PROPOSE_WITHIN).await.map(drop)
+    node.consensus.propose(command, PROPOSAL_TIMEOUT).await.map(drop)
 }
 
 /// The data is about to be replaced, so a server that had to be killed is no obstacle.
-async fn stop_or_kill(server: &ServerSide) -> Result<(), PerformError> {
+async fn stop_or_kill(server: &ManagedServer) -> Result<(), PerformError> {
     if stop(server).await.is_err() {
         server.instance.abort_shutdown().await?;
     }
@@ -172,7 +172,7 @@ async fn stop_or_kill(server: &ServerSide) -> Result<(), PerformError> {
 
 async fn replace(
     node: &Arc<Node>,
-    server: &ServerSide,
+    server: &ManagedServer,
     why: &str,
     source: &Upstream,
     epoch: Epoch,
@@ -185,7 +185,7 @@ async fn replace(
     }
     check_epoch(node, epoch)?;
     if request.is_some() {
-        note(node, "reinit-started", why.to_owned());
+        record_event(node, "reinit-started", why.to_owned());
     }
     if server.instance.postmaster().borrow().is_some() {
         stop_or_kill(server).await?;
@@ -195,47 +195,47 @@ async fn replace(
         // reinitialized concurrently cannot count on each other.
         check_redundant(node, server, source).await?;
     }
-    let mut hands = server.hands.lock().await;
+    let mut applied = server.operation_lock.lock().await;
     check_epoch(node, epoch)?;
     let path = server.instance.set_data_aside(why)?;
     failpoint::reach("reinit-data-set-aside");
-    hands.conf = None;
+    applied.conf = None;
     {
-        let mut desk = node.desk();
-        desk.memory.copy_ordered = false;
+        let mut driver_state = node.lock_state();
+        driver_state.memory.copy_ordered = false;
         // The failed rewinds are no reason to delay the copy.
-        desk.memory.job_failed_at = None;
-        if let Some(rung) = desk.came_by.take() {
+        driver_state.memory.job_failed_at = None;
+        if let Some(copy_source) = driver_state.last_copy_source.take() {
             // The copy from this source could not follow the primary.
-            desk.memory.failed_rungs.insert(rung);
+            driver_state.memory.failed_rungs.insert(copy_source);
         }
     }
     tracing::warn!(why, path = %path.display(), delete, "the data directory was set aside");
     let suffix = if delete { " and is being deleted" } else { "" };
-    note(
+    record_event(
         node,
         "data-set-aside",
         format!("{why}: the old data directory is {}{suffix}", path.display()),
     );
-    node.mark(None, false).await?;
-    drop(hands);
+    node.set_data_state(None, false).await?;
+    drop(applied);
     if delete {
         server.instance.schedule_deletion(&path)?;
-        blocking(&server.instance, Instance::finish_deletion).await?;
+        run_blocking_check(&server.instance, Instance::finish_deletion).await?;
     }
     Ok(())
 }
 
 /// The checks and the shutdown can be slow, and a failover that began meanwhile may depend on this node's data.
 fn check_epoch(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
-    if node.has_pledged_to_stay_cut() || node.consensus.state().epoch != epoch {
+    if node.must_stay_disconnected() || node.consensus.state().epoch != epoch {
         return Err(ReinitError::PrimaryChanging);
     }
     Ok(())
 }
 
 /// Checks that the primary has every commit of this node, and that another standby has them too if there is one.
-async fn check_redundant(node: &Node, server: &ServerSide, source: &Upstream) -> Result<(), PerformError> {
+async fn check_redundant(node: &Node, server: &ManagedServer, source: &Upstream) -> Result<(), PerformError> {
     let state = node.consensus.state();
     let never_promoted = node
         .observed
@@ -243,8 +243,8 @@ async fn check_redundant(node: &Node, server: &ServerSide, source: &Upstream) ->
         .as_ref()
         .is_some_and(|(_, pg)| pg.strayed.is_none());
     let follows = {
-        let desk = node.desk();
-        desk.memory.lineage == Some(state.epoch) && desk.memory.diverged != Some(state.epoch)
+        let driver_state = node.lock_state();
+        driver_state.memory.lineage == Some(state.epoch) && driver_state.memory.diverged != Some(state.epoch)
     };
     // A rewind saves the diverged WAL before it changes any file.
     let expendable = (follows && never_promoted) || server.instance.half_rewound();

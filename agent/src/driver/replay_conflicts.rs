@@ -1,8 +1,8 @@
 //! Terminates the queries that block WAL replay on a standby that a change of primary is waiting for.
 
-use super::node::{Errand, Node};
-use super::node_loop::REPORT_FRESH;
-use super::perform::{errand, note, server_of};
+use super::node::{BackgroundTask, Node};
+use super::node_loop::MAX_REPORT_AGE;
+use super::actions::{spawn_background, record_event, server_of};
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::{ReplayUrgency, replay_urgency};
 use agent_core::view::PgObservation;
@@ -13,7 +13,7 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(15);
 
 fn urgency(node: &Node, state: &ClusterState, pg: &PgObservation) -> Option<ReplayUrgency> {
-    let peers = node.peers(node.clock.now(), REPORT_FRESH);
+    let peers = node.peers(node.clock.now(), MAX_REPORT_AGE);
     let holder = peers.iter().find(|report| state.holder == Some(report.node));
     replay_urgency(
         state,
@@ -27,7 +27,7 @@ fn urgency(node: &Node, state: &ClusterState, pg: &PgObservation) -> Option<Repl
 /// Keeps replay moving, in the background, for as long as it is urgent.
 pub(super) fn resolve(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     if urgency(node, state, pg).is_some() {
-        errand(node, Errand::ReplayConflicts, unblock(node.clone()));
+        spawn_background(node, BackgroundTask::ReplayConflicts, unblock(node.clone()));
     }
 }
 
@@ -56,7 +56,7 @@ async fn unblock(node: Arc<Node>) -> Result<(), String> {
             "sessions terminated because they blocked replay during a change of primary: {}",
             terminated.len()
         );
-        note(&node, "readers-terminated", text);
+        record_event(&node, "readers-terminated", text);
     }
     Ok(())
 }

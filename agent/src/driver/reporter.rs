@@ -1,11 +1,11 @@
 //! Sends this node's report to the coordinator, periodically and after important changes.
 
 use super::node::Node;
-use super::peers::{Peers, envelope, within};
+use super::peers::{Peers, envelope, call_with_timeout};
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
 use agent_core::view::{
-    FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, Progress, Restarted, Server,
+    FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, Progress, RestartReport, Server,
 };
 use proto::supervision::{AgedReport, ReportRequest};
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How often a report is sent if nothing has changed.
-const EVERY: Duration = Duration::from_millis(250);
-const AT_MOST_EVERY: Duration = Duration::from_millis(3);
-const DEADLINE: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(3);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Builds this node's current report.
 #[must_use]
@@ -25,13 +25,13 @@ pub fn report(node: &Node) -> NodeReport {
     let state = node.consensus.state();
     let lease = node.lease.status();
     let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.as_ref().clone());
-    let desk = node.desk();
+    let driver_state = node.lock_state();
     // Report the restart only once the new server responds. The last observation may still be of the old one.
-    let answers = pg.as_ref().is_some_and(|pg| {
-        let serves = matches!(pg.server, Server::Standby(_) | Server::Primary(_));
-        serves && pg.postmaster_pid.is_some() && pg.postmaster_pid == desk.started
+    let new_server_is_up = pg.as_ref().is_some_and(|pg| {
+        let is_up = matches!(pg.server, Server::Standby(_) | Server::Primary(_));
+        is_up && pg.postmaster_pid.is_some() && pg.postmaster_pid == driver_state.started
     });
-    let restarted_for = desk.memory.restarted_for.clone().filter(|_| answers);
+    let restarted_for = driver_state.memory.restarted_for.clone().filter(|_| new_server_is_up);
     let holder = (state.holder == Some(node.id())).then(|| HolderReport {
         epoch: state.epoch,
         left: if lease.epoch == state.epoch {
@@ -39,8 +39,8 @@ pub fn report(node: &Node) -> NodeReport {
         } else {
             Duration::ZERO
         },
-        gate_open: desk.memory.gate == Some(state.epoch),
-        fenced: desk.receipt.filter(|receipt| receipt.epoch == state.epoch),
+        gate_open: driver_state.memory.gate == Some(state.epoch),
+        fenced: driver_state.receipt.filter(|receipt| receipt.epoch == state.epoch),
     });
     NodeReport {
         node: node.id(),
@@ -50,23 +50,23 @@ pub fn report(node: &Node) -> NodeReport {
         holder,
         pledge: lease.pledge,
         applied: node.consensus.applied_index(),
-        prepared_for: desk.memory.checkpoint_for.clone(),
-        preparation: desk.preparation.clone(),
-        restarted: restarted_for.map(|order| Restarted {
-            killed: desk.killed_for.as_ref() == Some(&order),
-            order,
+        prepared_for: driver_state.memory.checkpoint_for.clone(),
+        preparation: driver_state.preparation.clone(),
+        restarted: restarted_for.map(|request| RestartReport {
+            killed: driver_state.killed_for.as_ref() == Some(&request),
+            order: request,
             held: node
                 .server
                 .as_ref()
-                .and_then(|server| server.instance.held_settings()),
+                .and_then(|server| server.instance.withheld_settings()),
         }),
-        explain: desk.explain.clone(),
+        explain: driver_state.explain.clone(),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         watchdog: node.watchdog.as_ref().map(|watchdog| watchdog.report()),
-        fencing: node.server.as_ref().map(|_| fencing(node)),
+        fencing: node.server.as_ref().map(|_| fencing_report(node)),
         archive: node.archive.get().map(|archive| archive.borrow().clone()),
         level: FEATURE_LEVEL,
-        open_port: Some(node.connector.trust.lets_strangers_in()),
+        open_port: Some(node.connector.trust.accepts_unauthenticated()),
         silences_ms: node.lease.longest_silences_ms(&incarnations(node)),
         progress: Some(progress),
         work: node.meters.report(),
@@ -82,25 +82,25 @@ fn incarnations(node: &Node) -> Vec<(NodeId, u64)> {
 }
 
 fn progress(node: &Node) -> Progress {
-    let mut own = node.desk().progress;
+    let mut local = node.lock_state().progress;
     if node.server.is_none() {
-        own.effective = node.consensus.applied_index();
+        local.effective = node.consensus.applied_index();
     }
     let peers = node.peers(node.clock.now(), Progress::MAX_AGE);
     let others = peers.iter().filter_map(|report| Some(report.progress?.effective));
-    own.visible = others.fold(own.effective, u64::min);
-    own
+    local.visible = others.fold(local.effective, u64::min);
+    local
 }
 
-fn fencing(node: &Node) -> FencingReport {
-    let trouble = node.lease.guard_trouble();
+fn fencing_report(node: &Node) -> FencingReport {
+    let guard_error = node.lease.guard_error();
     FencingReport {
         guard: FenceLayer {
-            state: match &trouble {
+            state: match &guard_error {
                 Some(_) => FenceLayerState::Missing,
                 None => FenceLayerState::On,
             },
-            detail: trouble.unwrap_or_default(),
+            detail: guard_error.unwrap_or_default(),
         },
         kernel_lease: node.kernel_lease.report(),
     }
@@ -111,12 +111,12 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let peers = Peers::new(&node.connector);
     let mut state = node.consensus.watch();
     loop {
-        let next = tokio::time::Instant::now() + AT_MOST_EVERY;
+        let next = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
         if let Err(error) = send(&node, &peers).await {
             tracing::debug!(error, "could not send the node report to the coordinator");
         }
         tokio::select! {
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(REPORT_INTERVAL) => {}
             () = node.report_now.notified() => {}
             _ = state.changed() => {}
             _ = stop.wait_for(|stop| *stop) => return,
@@ -126,10 +126,10 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
 }
 
 async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), String> {
-    let own = report(node);
-    node.reports.take(own.clone(), Duration::ZERO);
+    let own_report = report(node);
+    node.reports.record(own_report.clone(), Duration::ZERO);
     let state = node.consensus.state();
-    node.reports.keep(|id| state.members.contains_key(&id));
+    node.reports.retain_members(|id| state.members.contains_key(&id));
     let Some(leader) = node.consensus.raft_leader().filter(|leader| *leader != node.id()) else {
         return Ok(());
     };
@@ -137,13 +137,13 @@ async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), String> {
     let mut client = client.ok_or_else(|| format!("the address of node {leader} is unknown"))?;
     let request = ReportRequest {
         envelope: Some(envelope(&state, node.id(), leader)),
-        report: serde_json::to_vec(&own).map_err(|error| error.to_string())?,
+        report: serde_json::to_vec(&own_report).map_err(|error| error.to_string())?,
     };
-    let reply = within(DEADLINE, client.report(request)).await?;
+    let reply = call_with_timeout(REPORT_TIMEOUT, client.report(request)).await?;
     for AgedReport { age_ms, report } in reply.reports {
         let report: NodeReport = serde_json::from_slice(&report).map_err(|error| error.to_string())?;
         if report.node != node.id() && report.node != NodeId(0) {
-            node.reports.take(report, Duration::from_millis(age_ms));
+            node.reports.record(report, Duration::from_millis(age_ms));
         }
     }
     Ok(())

@@ -14,55 +14,55 @@ use tokio::task::JoinHandle;
 
 /// How often to check for silent voters, whose addresses may have changed. The first interval applies to the lease
 /// holder, the second to other nodes.
-const LOOK: Duration = Duration::from_millis(250);
-const LOOK_IDLY: Duration = Duration::from_secs(5);
+const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout of one Raft proposal.
-const PROPOSAL: Duration = Duration::from_secs(2);
-const AGAIN: Duration = Duration::from_secs(1);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until shutdown, or until Raft stops.
 pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut states = node.consensus.watch();
     let mut leases = node.lease.watch();
-    let mut names = agent_ports::names::Names::default().watch();
-    let mut allowing = Beside::default();
-    let mut settling = Beside::default();
+    let mut names = agent_ports::resolver::AddressCache::default().watch();
+    let mut promise_task = TaskSlot::default();
+    let mut settle_task = TaskSlot::default();
     loop {
         let state = states.borrow_and_update().clone();
         let lease = *leases.borrow_and_update();
         names.borrow_and_update();
         if !state.cluster_id.is_empty() {
-            node.lease.follow(node.id(), &state);
-            node.lease.look_addresses_up();
+            node.lease.apply_cluster_state(node.id(), &state);
+            node.lease.refresh_addresses();
             let promise = state.settings.timing.promise();
-            if !node.lease.allows(promise) {
-                allowing.begin(|| allow(node.clone(), promise));
+            if !node.lease.allows_promise(promise) {
+                promise_task.spawn_if_idle(|| persist_promise_duration(node.clone(), promise));
             }
         }
-        if let Some(version) = settled(&state, node.id(), &lease) {
-            settling.begin(|| settle(node.clone(), version));
+        if let Some(version) = settled_version(&state, node.id(), &lease) {
+            settle_task.spawn_if_idle(|| complete_voter_change(node.clone(), version));
         }
-        let unsettled = state.voters.unsettled();
-        let look = if state.holder == Some(node.id()) {
-            LOOK
+        let unsettled = state.voters.has_old_sets();
+        let interval = if state.holder == Some(node.id()) {
+            HOLDER_POLL_INTERVAL
         } else {
-            LOOK_IDLY
+            IDLE_POLL_INTERVAL
         };
         tokio::select! {
-            () = tokio::time::sleep(look) => {}
+            () = tokio::time::sleep(interval) => {}
             changed = states.changed() => if changed.is_err() { return },
             // Renewals matter here only during a change of voters.
             _ = leases.changed(), if unsettled => {}
             _ = names.changed() => {}
-            () = allowing.ended() => {}
-            () = settling.ended() => {}
+            () = promise_task.finished() => {}
+            () = settle_task.finished() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }
 }
 
 /// Lets this node's voter give promises of the newly configured duration, which must be stored on disk first.
-async fn allow(node: Arc<Node>, promise: Duration) {
+async fn persist_promise_duration(node: Arc<Node>, promise: Duration) {
     let allowed = tokio::task::spawn_blocking(move || node.lease.allow_promises(promise)).await;
     let why = match allowed {
         Ok(Ok(())) => return,
@@ -73,29 +73,29 @@ async fn allow(node: Arc<Node>, promise: Duration) {
         error = why,
         "this voter cannot accept the latest lease timing parameters"
     );
-    tokio::time::sleep(AGAIN).await;
+    tokio::time::sleep(RETRY_INTERVAL).await;
 }
 
-async fn settle(node: Arc<Node>, version: u64) {
+async fn complete_voter_change(node: Arc<Node>, version: u64) {
     let settled = Command::VotersSettled { version };
-    if let Err(error) = node.consensus.propose(settled, PROPOSAL).await {
+    if let Err(error) = node.consensus.propose(settled, PROPOSAL_TIMEOUT).await {
         tracing::debug!(%error, "could not complete the change of voters yet");
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// A background task of which at most one instance runs at a time.
 #[derive(Default)]
-struct Beside(Option<JoinHandle<()>>);
+struct TaskSlot(Option<JoinHandle<()>>);
 
-impl Beside {
-    fn begin<F: Future<Output = ()> + Send + 'static>(&mut self, work: impl FnOnce() -> F) {
+impl TaskSlot {
+    fn spawn_if_idle<F: Future<Output = ()> + Send + 'static>(&mut self, work: impl FnOnce() -> F) {
         if self.0.is_none() {
             self.0 = Some(tokio::spawn(work()));
         }
     }
 
-    async fn ended(&mut self) {
+    async fn finished(&mut self) {
         match &mut self.0 {
             Some(work) => {
                 // The only possible error is a panic, which aborts the agent.
@@ -111,14 +111,14 @@ impl Beside {
 ///
 /// The lease holder reports it once no deadline still in use relies on the former voters. Without a lease holder, any
 /// node may.
-fn settled(state: &ClusterState, me: NodeId, lease: &LeaseStatus) -> Option<u64> {
+fn settled_version(state: &ClusterState, me: NodeId, lease: &LeaseStatus) -> Option<u64> {
     let version = state.voters.version;
-    let by_the_new = lease.valid() && lease.epoch == state.epoch && lease.voters == version;
+    let relies_on_new_voters = lease.valid() && lease.epoch == state.epoch && lease.voters == version;
     let settled = match state.holder {
         None => true,
-        Some(holder) => holder == me && by_the_new,
+        Some(holder) => holder == me && relies_on_new_voters,
     };
-    (state.voters.unsettled() && settled).then_some(version)
+    (state.voters.has_old_sets() && settled).then_some(version)
 }
 
 #[cfg(test)]
@@ -150,28 +150,28 @@ mod tests {
     }
 
     #[test]
-    fn former_voters_are_needed_until_the_new_ones_support_all_that_the_holder_goes_by() {
+    fn former_voters_stay_until_lease_relies_on_new_ones() {
         let state = unsettled();
-        assert_eq!(settled(&state, ME, &lease(7)), None);
-        assert_eq!(settled(&state, ME, &lease(8)), Some(8));
+        assert_eq!(settled_version(&state, ME, &lease(7)), None);
+        assert_eq!(settled_version(&state, ME, &lease(8)), Some(8));
         assert_eq!(
-            settled(&state, NodeId(2), &lease(8)),
+            settled_version(&state, NodeId(2), &lease(8)),
             None,
             "only the lease holder may report it"
         );
-        let over = LeaseStatus {
+        let expired = LeaseStatus {
             deadline: None,
             ..lease(8)
         };
-        assert_eq!(settled(&state, ME, &over), None);
+        assert_eq!(settled_version(&state, ME, &expired), None);
     }
 
     #[test]
-    fn where_nobody_holds_an_epoch_anybody_says_so_and_only_once() {
+    fn any_node_settles_once_without_a_holder() {
         let mut state = unsettled();
         state.holder = None;
-        assert_eq!(settled(&state, NodeId(2), &LeaseStatus::default()), Some(8));
-        state.voters.settle(8);
-        assert_eq!(settled(&state, NodeId(2), &LeaseStatus::default()), None);
+        assert_eq!(settled_version(&state, NodeId(2), &LeaseStatus::default()), Some(8));
+        state.voters.drop_old_sets(8);
+        assert_eq!(settled_version(&state, NodeId(2), &LeaseStatus::default()), None);
     }
 }

@@ -3,12 +3,12 @@
 
 use super::coordinator::Coordinator;
 use super::node::Node;
-use super::peers::{Peers, envelope, within};
+use super::peers::{Peers, envelope, call_with_timeout};
 use agent_core::cluster::{ClusterState, Command, StonithMode, StonithProof};
 use agent_core::decide::cluster::StonithProgress;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
-use agent_fencing::stonith::{Off, Power};
+use agent_fencing::stonith::{PowerOffProof, Power};
 use agent_ports::wall_time::stamp as wall;
 use agent_ports::{DeviceTest, FenceDevices, ProposeError};
 use futures::future::BoxFuture;
@@ -17,31 +17,31 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a device may take to report the power state for an operator.
-const STATUS: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Added to the device's timeout when waiting for another agent.
-const ON_THE_WAY: Duration = Duration::from_secs(1);
+const NETWORK_MARGIN: Duration = Duration::from_secs(1);
 /// The timeout of one Raft proposal.
-const PROPOSAL: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that has reported within this time is alive again, so the power-off is not retried.
-const ALIVE: Duration = Duration::from_secs(3);
+const ALIVE_WINDOW: Duration = Duration::from_secs(3);
 
 impl Coordinator {
     /// Powers off the machine of `target` in the background. At most one attempt per epoch runs at a time.
-    pub(super) fn turn_off(self: &Arc<Self>, state: &ClusterState, target: NodeId, epoch: Epoch) {
+    pub(super) fn power_off(self: &Arc<Self>, state: &ClusterState, target: NodeId, epoch: Epoch) {
         {
-            let memory = &mut self.desk().memory;
+            let memory = &mut self.lock_inner().memory;
             let progress = memory.stonith.take().filter(|progress| progress.epoch == epoch);
             let progress = progress.unwrap_or(StonithProgress {
                 epoch,
                 ended: Some(self.node.clock.now()),
                 ..StonithProgress::default()
             });
-            let under_way = progress.ended.is_none();
+            let in_progress = progress.ended.is_none();
             memory.stonith = Some(StonithProgress {
                 ended: None,
                 ..progress
             });
-            if under_way {
+            if in_progress {
                 return;
             }
         }
@@ -61,7 +61,7 @@ impl Coordinator {
                         .node
                         .reports
                         .age(target)
-                        .is_some_and(|age| age < ALIVE)
+                        .is_some_and(|age| age < ALIVE_WINDOW)
                     {
                         break;
                     }
@@ -86,12 +86,12 @@ impl Coordinator {
         deadline: Duration,
         last: bool,
     ) -> bool {
-        let begun = wall();
-        let outcome = self.node.stonith.turn_off(name, deadline).await;
+        let started = wall();
+        let outcome = self.node.stonith.power_off(name, deadline).await;
         let failure = match outcome {
             Ok(off) => {
                 tracing::warn!(%epoch, name, device = off.device, "the old primary's machine is powered off");
-                record(&self.node, proof(&self.node, target, epoch, begun, off))
+                commit_proof(&self.node, stonith_proof(&self.node, target, epoch, started, off))
                     .await
                     .err()
             }
@@ -101,7 +101,7 @@ impl Coordinator {
             }
         };
         let off = failure.is_none();
-        let first = self.note_attempt(epoch, failure.as_ref(), off || last);
+        let first = self.record_attempt(epoch, failure.as_ref(), off || last);
         if let Some(failure) = failure.filter(|_| first) {
             let text = format!("{name}, the primary of epoch {epoch}: {failure}");
             let note = Command::Note {
@@ -109,18 +109,18 @@ impl Coordinator {
                 text,
                 at: wall(),
             };
-            if let Err(error) = self.node.consensus.propose(note, PROPOSAL).await {
+            if let Err(error) = self.node.consensus.propose(note, PROPOSAL_TIMEOUT).await {
                 tracing::debug!(%error, "could not record the STONITH failure");
             }
         }
-        self.node.reports.announce();
+        self.node.reports.notify_watchers();
         off
     }
     /// Records an attempt's result. Returns whether it is the first failure in this epoch.
-    fn note_attempt(&self, epoch: Epoch, failure: Option<&String>, ended: bool) -> bool {
+    fn record_attempt(&self, epoch: Epoch, failure: Option<&String>, ended: bool) -> bool {
         let now = self.node.clock.now();
-        let mut desk = self.desk();
-        let progress = desk.memory.stonith.as_mut();
+        let mut inner = self.lock_inner();
+        let progress = inner.memory.stonith.as_mut();
         let Some(progress) = progress.filter(|progress| progress.epoch == epoch) else {
             return false;
         };
@@ -132,7 +132,7 @@ impl Coordinator {
     }
 }
 
-fn proof(node: &Node, target: NodeId, epoch: Epoch, began: WallTime, off: Off) -> StonithProof {
+fn stonith_proof(node: &Node, target: NodeId, epoch: Epoch, began: WallTime, off: PowerOffProof) -> StonithProof {
     StonithProof {
         epoch,
         node: target,
@@ -146,13 +146,13 @@ fn proof(node: &Node, target: NodeId, epoch: Epoch, began: WallTime, off: Off) -
 }
 
 /// Proposes the proof repeatedly until it is committed or rejected, or Raft stops.
-async fn record(node: &Node, proof: StonithProof) -> Result<(), String> {
+async fn commit_proof(node: &Node, stonith_proof: StonithProof) -> Result<(), String> {
     let command = Command::RecordStonith {
         request: None,
-        proof: Box::new(proof),
+        proof: Box::new(stonith_proof),
     };
     loop {
-        match node.consensus.propose(command.clone(), PROPOSAL).await {
+        match node.consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
             Ok(_) => return Ok(()),
             Err(error @ (ProposeError::Rejected(_) | ProposeError::Stopped { .. })) => {
                 return Err(error.to_string());
@@ -164,30 +164,30 @@ async fn record(node: &Node, proof: StonithProof) -> Result<(), String> {
 }
 
 /// Uses this node's devices to query the power state of `target` or, with `off`, to power it off.
-pub(super) async fn use_devices(node: &Node, target: NodeId, off: bool) -> FenceReply {
-    let begun = (Instant::now(), wall());
+pub(super) async fn run_device_request(node: &Node, target: NodeId, off: bool) -> FenceReply {
+    let started = (Instant::now(), wall());
     let state = node.consensus.state();
     let name = state.name_of(target);
     let outcome = if off {
         let deadline = Duration::from_millis(state.settings.stonith_deadline_ms);
-        let turned = node.stonith.turn_off(&name, deadline).await;
-        turned.map(|off| (Power::Off, off))
+        let result = node.stonith.power_off(&name, deadline).await;
+        result.map(|off| (Power::Off, off))
     } else {
-        node.stonith.status(&name, STATUS).await
+        node.stonith.status(&name, STATUS_TIMEOUT).await
     };
-    let elapsed_ms = u64::try_from(begun.0.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let elapsed_ms = u64::try_from(started.0.elapsed().as_millis()).unwrap_or(u64::MAX);
     match outcome {
-        Ok((power, said)) => {
+        Ok((power, device_result)) => {
             let mut error = String::new();
             let state = node.consensus.state();
             if off && state.holder == Some(target) {
-                let proof = proof(node, target, state.epoch, begun.1, said.clone());
-                error = record(node, proof).await.err().unwrap_or_default();
+                let stonith_proof = stonith_proof(node, target, state.epoch, started.1, device_result.clone());
+                error = commit_proof(node, stonith_proof).await.err().unwrap_or_default();
             }
             FenceReply {
                 power: power_name(power).to_owned(),
-                device: said.device,
-                output: said.output,
+                device: device_result.device,
+                output: device_result.output,
                 error,
                 elapsed_ms,
             }
@@ -222,14 +222,14 @@ impl DriverDevices {
         }
     }
 
-    async fn ask(&self, by: NodeId, target: NodeId, off: bool) -> DeviceTest {
+    async fn request_from(&self, by: NodeId, target: NodeId, off: bool) -> DeviceTest {
         let state = self.node.consensus.state();
         let reply = if by == self.node.id() {
-            Ok(use_devices(&self.node, target, off).await)
+            Ok(run_device_request(&self.node, target, off).await)
         } else {
             let device = match off {
                 true => Duration::from_millis(state.settings.stonith_deadline_ms),
-                false => STATUS,
+                false => STATUS_TIMEOUT,
             };
             match self.peers.client(&state, by) {
                 None => Err("the node's address is unknown".to_owned()),
@@ -239,7 +239,7 @@ impl DriverDevices {
                         node: target.0,
                         off,
                     };
-                    within(device + ON_THE_WAY, client.fence(request)).await
+                    call_with_timeout(device + NETWORK_MARGIN, client.fence(request)).await
                 }
             }
         };
@@ -262,11 +262,11 @@ impl FenceDevices for DriverDevices {
     fn test(&self, target: NodeId) -> BoxFuture<'_, Vec<DeviceTest>> {
         let state = self.node.consensus.state();
         let others: Vec<NodeId> = state.members.keys().copied().filter(|by| *by != target).collect();
-        let asked = others.into_iter().map(move |by| self.ask(by, target, false));
-        Box::pin(futures::future::join_all(asked))
+        let requests = others.into_iter().map(move |by| self.request_from(by, target, false));
+        Box::pin(futures::future::join_all(requests))
     }
 
     fn turn_off(&self, target: NodeId, by: NodeId) -> BoxFuture<'_, DeviceTest> {
-        Box::pin(self.ask(by, target, true))
+        Box::pin(self.request_from(by, target, true))
     }
 }

@@ -1,10 +1,10 @@
 //! The driver's gRPC service, which agents use to exchange reports, promises and pledges.
 
 use super::coordinator::Coordinator;
-use super::node::{Node, ServerSide, server_conf};
-use super::own_server::try_settings;
-use super::restoring::may_tell_position;
-use super::stonith::use_devices;
+use super::node::{Node, ManagedServer, server_conf};
+use super::local_server::try_settings;
+use super::restore::may_report_position;
+use super::stonith::run_device_request;
 use crate::lease::ReleaseAnswer;
 use agent_core::cluster::Release;
 use agent_core::decide::node::Conf;
@@ -23,9 +23,9 @@ use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
 /// How long a standby waits for WAL that the coordinator knows was sent.
-const WAIT_FOR_WAL: Duration = Duration::from_millis(1_000);
+const WAL_WAIT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How long a release waits for the server's operation lock.
-const WAIT_FOR_HANDS: Duration = Duration::from_millis(2_000);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(2_000);
 
 /// Handles requests from other agents.
 pub struct SupervisionService {
@@ -39,7 +39,7 @@ impl SupervisionService {
         SupervisionService { node, coordinator }
     }
 
-    fn check(&self, envelope: Option<&Envelope>) -> Result<NodeId, Status> {
+    fn check_envelope(&self, envelope: Option<&Envelope>) -> Result<NodeId, Status> {
         let state = self.node.consensus.state();
         let envelope = envelope.ok_or_else(|| Status::invalid_argument("the message has no envelope"))?;
         if envelope.cluster_id != state.cluster_id || envelope.to != self.node.id().0 {
@@ -56,7 +56,7 @@ impl SupervisionService {
     }
 }
 
-fn receipt(bytes: &[u8]) -> Result<Option<FenceReceipt>, Status> {
+fn decode_receipt(bytes: &[u8]) -> Result<Option<FenceReceipt>, Status> {
     if bytes.is_empty() {
         return Ok(None);
     }
@@ -69,7 +69,7 @@ fn receipt(bytes: &[u8]) -> Result<Option<FenceReceipt>, Status> {
 impl Supervision for SupervisionService {
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportReply>, Status> {
         let request = request.into_inner();
-        let from = self.check(request.envelope.as_ref())?;
+        let from = self.check_envelope(request.envelope.as_ref())?;
         let report: NodeReport = serde_json::from_slice(&request.report)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         if report.node != from {
@@ -84,7 +84,7 @@ impl Supervision for SupervisionService {
                 reports: Vec::new(),
             }));
         }
-        self.node.reports.take(report, Duration::ZERO);
+        self.node.reports.record(report, Duration::ZERO);
         let now = self.node.clock.now();
         let view = self.node.reports.view();
         let others = view.reports.iter().filter(|(id, _)| **id != from);
@@ -103,8 +103,8 @@ impl Supervision for SupervisionService {
 
     async fn bound(&self, request: Request<BoundRequest>) -> Result<Response<BoundReply>, Status> {
         let request = request.into_inner();
-        self.check(request.envelope.as_ref())?;
-        let receipt = receipt(&request.receipt)?;
+        self.check_envelope(request.envelope.as_ref())?;
+        let receipt = decode_receipt(&request.receipt)?;
         let bound = self
             .node
             .lease
@@ -115,19 +115,19 @@ impl Supervision for SupervisionService {
 
     async fn release(&self, request: Request<ReleaseRequest>) -> Result<Response<ReleaseReply>, Status> {
         let request = request.into_inner();
-        self.check(request.envelope.as_ref())?;
-        let receipt = receipt(&request.receipt)?;
+        self.check_envelope(request.envelope.as_ref())?;
+        let receipt = decode_receipt(&request.receipt)?;
         let wait_for = (request.wait_for_lsn > 0).then_some(Lsn(request.wait_for_lsn));
         let answer = match release(&self.node, Epoch(request.epoch), receipt, wait_for).await {
-            Ok(Released::Pledged(told)) => release_reply::Answer::Pledged(Pledged {
-                position: told.position.map(|position| proto::supervision::Position {
+            Ok(ReleaseOutcome::Pledged(pledged_release)) => release_reply::Answer::Pledged(Pledged {
+                position: pledged_release.position.map(|position| proto::supervision::Position {
                     timeline: position.timeline.0,
                     lsn: position.lsn.0,
                 }),
-                data: told.data.map(|data| data.0),
-                newest_timeline: told.newest_timeline.map(|timeline| timeline.0),
+                data: pledged_release.data.map(|data| data.0),
+                newest_timeline: pledged_release.newest_timeline.map(|timeline| timeline.0),
             }),
-            Ok(Released::Bound(bound)) => {
+            Ok(ReleaseOutcome::Bound(bound)) => {
                 release_reply::Answer::BoundNs(u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX))
             }
             Err(error) => release_reply::Answer::Failed(error),
@@ -136,7 +136,7 @@ impl Supervision for SupervisionService {
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainReply>, Status> {
-        self.check(request.into_inner().envelope.as_ref())?;
+        self.check_envelope(request.into_inner().envelope.as_ref())?;
         let leads = self.node.consensus.leads();
         let reasons = serde_json::to_vec(&self.coordinator.reasons()).unwrap_or_default();
         Ok(Response::new(ExplainReply { leads, reasons }))
@@ -144,12 +144,12 @@ impl Supervision for SupervisionService {
 
     async fn fence(&self, request: Request<FenceRequest>) -> Result<Response<FenceReply>, Status> {
         let request = request.into_inner();
-        self.check(request.envelope.as_ref())?;
+        self.check_envelope(request.envelope.as_ref())?;
         let target = NodeId(request.node);
         if target == self.node.id() {
             return Err(Status::invalid_argument("a node cannot power itself off"));
         }
-        Ok(Response::new(use_devices(&self.node, target, request.off).await))
+        Ok(Response::new(run_device_request(&self.node, target, request.off).await))
     }
 
     async fn probe_site(
@@ -157,7 +157,7 @@ impl Supervision for SupervisionService {
         request: Request<ProbeSiteRequest>,
     ) -> Result<Response<ProbeSiteReply>, Status> {
         let request = request.into_inner();
-        self.check(request.envelope.as_ref())?;
+        self.check_envelope(request.envelope.as_ref())?;
         let server = self.node.server.as_ref();
         let server = server.ok_or_else(|| Status::failed_precondition("a witness has no server"))?;
         let site = serde_json::from_slice(&request.site)
@@ -172,7 +172,7 @@ impl Supervision for SupervisionService {
         request: Request<TrySettingsRequest>,
     ) -> Result<Response<TrySettingsReply>, Status> {
         let request = request.into_inner();
-        self.check(request.envelope.as_ref())?;
+        self.check_envelope(request.envelope.as_ref())?;
         let server = self.node.server.as_ref();
         let server = server.ok_or_else(|| Status::failed_precondition("a witness has no server"))?;
         let reply = try_settings(&server.instance, &request.settings).await;
@@ -181,7 +181,7 @@ impl Supervision for SupervisionService {
 }
 
 /// A node's reply to a release request.
-pub(super) enum Released {
+pub(super) enum ReleaseOutcome {
     Pledged(Release),
     Bound(Duration),
 }
@@ -192,13 +192,13 @@ pub(super) async fn release(
     epoch: Epoch,
     receipt: Option<FenceReceipt>,
     wait_for: Option<Lsn>,
-) -> Result<Released, String> {
+) -> Result<ReleaseOutcome, String> {
     let bound = node.lease.bound_for(epoch, receipt.as_ref());
     if !bound.is_zero() {
-        return Ok(Released::Bound(bound));
+        return Ok(ReleaseOutcome::Bound(bound));
     }
     if let (Some(lsn), Some(server)) = (wait_for, &node.server) {
-        receive_up_to(server, lsn).await;
+        wait_for_wal(server, lsn).await;
     }
     let lease = node.lease.clone();
     let answer = tokio::task::spawn_blocking(move || lease.release(epoch, receipt.as_ref()))
@@ -206,8 +206,8 @@ pub(super) async fn release(
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())?;
     match answer {
-        ReleaseAnswer::Bound(bound) => Ok(Released::Bound(bound)),
-        ReleaseAnswer::Pledged => Ok(Released::Pledged(shared_position(node, epoch).await)),
+        ReleaseAnswer::Bound(bound) => Ok(ReleaseOutcome::Bound(bound)),
+        ReleaseAnswer::Pledged => Ok(ReleaseOutcome::Pledged(shared_position(node, epoch).await)),
     }
 }
 
@@ -218,26 +218,26 @@ async fn shared_position(node: &Arc<Node>, epoch: Epoch) -> Release {
         return Release::default();
     };
     let node = Arc::clone(node);
-    let work = Box::pin(async move { tell(&node, epoch).await });
+    let work = Box::pin(async move { pledged_position(&node, epoch).await });
     server.pledging.run(epoch, work).await.unwrap_or_default()
 }
 
 /// Returns the position, data directory ID and newest timeline that accompany a pledge.
-async fn tell(node: &Arc<Node>, epoch: Epoch) -> Release {
+async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
     let Some(server) = &node.server else {
         return Release::default();
     };
-    let cut_off = cut_off(node, server, epoch).await;
+    let disconnect_standby = disconnect_standby(node, server, epoch).await;
     Release {
         newest_timeline: server.instance.newest_timeline().await,
-        ..cut_off
+        ..disconnect_standby
     }
 }
 
-/// Waits up to [`WAIT_FOR_WAL`] for the standby to receive WAL up to `lsn`.
-async fn receive_up_to(server: &ServerSide, lsn: Lsn) {
+/// Waits up to [`WAL_WAIT_TIMEOUT`] for the standby to receive WAL up to `lsn`.
+async fn wait_for_wal(server: &ManagedServer, lsn: Lsn) {
     let started = Instant::now();
-    while started.elapsed() < WAIT_FOR_WAL {
+    while started.elapsed() < WAL_WAIT_TIMEOUT {
         match server.instance.observe().await.server {
             Server::Standby(standby) if standby.position.lsn < lsn => {}
             _ => return,
@@ -250,13 +250,13 @@ async fn receive_up_to(server: &ServerSide, lsn: Lsn) {
 ///
 /// The result has no position if the server is not running or cannot be disconnected. The node then does not count in
 /// the promotion gate.
-async fn cut_off(node: &Arc<Node>, server: &ServerSide, epoch: Epoch) -> Release {
-    if !may_tell_position(node) {
+async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epoch) -> Release {
+    if !may_report_position(node) {
         return Release::default();
     }
-    let restored = node.desk().memory.restored.is_some();
+    let restored = node.lock_state().memory.restored.is_some();
     let stopped = node
-        .desk()
+        .lock_state()
         .receipt
         .filter(|receipt| receipt.epoch.next() == epoch && receipt.clean_end.is_some())
         // After a restore, the receipt describes the data directory that was set aside.
@@ -269,31 +269,31 @@ async fn cut_off(node: &Arc<Node>, server: &ServerSide, epoch: Epoch) -> Release
             ..Release::at(receipt.clean_end)
         };
     }
-    let Ok(mut hands) = tokio::time::timeout(WAIT_FOR_HANDS, server.hands.lock()).await else {
+    let Ok(mut applied) = tokio::time::timeout(LOCK_TIMEOUT, server.operation_lock.lock()).await else {
         tracing::warn!("could not disconnect the standby from its upstream: another action is in progress");
         return Release::default();
     };
-    let seen = server.instance.observe_patiently().await;
-    let of_these_data = |position: Option<Position>| Release {
-        data: seen.data,
-        ..Release::at(position.filter(|_| seen.strayed.is_none()))
+    let observation = server.instance.observe_with_long_timeout().await;
+    let release_at = |position: Option<Position>| Release {
+        data: observation.data,
+        ..Release::at(position.filter(|_| observation.strayed.is_none()))
     };
-    let desk_forbids = {
-        let desk = node.desk();
-        desk.memory.broken || desk.job.is_some()
+    let data_is_unusable = {
+        let driver_state = node.lock_state();
+        driver_state.memory.broken || driver_state.job.is_some()
     };
-    if desk_forbids || !matches!(seen.server, Server::Standby(_)) {
+    if data_is_unusable || !matches!(observation.server, Server::Standby(_)) {
         return Release::default();
     }
-    if Rule::PledgedStandbyIsCutOff.is_off() {
-        return of_these_data(seen.position());
+    if Rule::PledgedStandbyDisconnects.is_off() {
+        return release_at(observation.position());
     }
-    let conf = Conf::alone(&node.consensus.state(), node.id());
-    hands.conf = None;
-    match server.instance.cut_upstream(&server_conf(&conf)).await {
+    let conf = Conf::without_upstream(&node.consensus.state(), node.id());
+    applied.conf = None;
+    match server.instance.disconnect_upstream(&server_conf(&conf)).await {
         Ok(position) => {
-            hands.conf = Some(conf);
-            of_these_data(Some(position))
+            applied.conf = Some(conf);
+            release_at(Some(position))
         }
         Err(error) => {
             tracing::warn!(%error, "could not disconnect the standby from its upstream");

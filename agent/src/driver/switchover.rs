@@ -3,14 +3,14 @@
 //! Writes stop for as long as the shutdown checkpoint and the target's replay take. The primary rehearses both while it
 //! still serves clients, and proceeds only after a rehearsal that was short enough.
 
-use super::node::{Node, ServerSide};
-use super::perform::{server_of, tell};
-use crate::neighbours::PauseError;
+use super::node::{Node, ManagedServer};
+use super::actions::{server_of, propose_until_committed};
+use crate::integrations::PauseError;
 use agent_core::cluster::{Command, Switchover};
 use agent_core::decide::cluster::switchover_checks;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::Lsn;
-use agent_core::units::{Size, Span};
+use agent_core::units::{Size, HumanDuration};
 use agent_core::view::{Preparation, Server};
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::PgError;
@@ -19,18 +19,18 @@ use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(20);
 /// A rehearsal this short is not worth repeating.
-const QUICK: Duration = Duration::from_secs(1);
+const QUICK_REHEARSAL: Duration = Duration::from_secs(1);
 /// The longest acceptable rehearsal is `switchover_deadline_ms` divided by this: five seconds by default.
 const DEADLINE_PER_PAUSE: u32 = 6;
 /// How long clients stay paused if the coordinator does not proceed.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum PrepareError {
     #[error(transparent)]
     Postgres(#[from] PgError),
     #[error("not ready within {0}: {1}")]
-    NotReady(Span, String),
+    NotReady(HumanDuration, String),
     #[error("could not pause client connections: {0}")]
     Pooler(#[from] PauseError),
     #[error("the coordinator did not confirm that the target is ready")]
@@ -39,12 +39,12 @@ enum Refusal {
 
 /// Whether to proceed after a rehearsal. Each one leaves fewer dirty buffers for the next, until the write rate limits that.
 fn is_short_enough(took: Duration, previous: Option<Duration>, limit: Duration) -> bool {
-    took <= QUICK || (took <= limit && previous.is_some_and(|previous| took * 2 > previous))
+    took <= QUICK_REHEARSAL || (took <= limit && previous.is_some_and(|previous| took * 2 > previous))
 }
 
 struct Preparer<'a> {
     node: &'a Node,
-    server: &'a ServerSide,
+    server: &'a ManagedServer,
     switchover: Switchover,
     deadline: Duration,
 }
@@ -69,20 +69,20 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), S
         deadline,
     };
     let is_current = |now: &Option<Switchover>| now.as_ref() == Some(&preparer.switchover);
-    let proved = tokio::select! {
-        proved = preparer.prove() => Some(proved),
+    let rehearsed = tokio::select! {
+        rehearsed = preparer.rehearse() => Some(rehearsed),
         () = async { drop(states.wait_for(|state| !is_current(&state.switchover)).await) } => None,
     };
-    let outcome = match proved {
+    let outcome = match rehearsed {
         Some(Ok(())) => preparer.pause_clients().await,
         Some(refused) => refused,
         None => Ok(()),
     };
-    let told = match outcome {
+    let result = match outcome {
         Ok(()) => Ok(()),
         Err(refusal) => {
             let why = format!("{refusal}; the primary is unchanged");
-            tell(
+            propose_until_committed(
                 &node,
                 Command::EndSwitchover {
                     request,
@@ -93,8 +93,8 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), S
             .await
         }
     };
-    node.desk().preparation = None;
-    told
+    node.lock_state().preparation = None;
+    result
 }
 
 impl Preparer<'_> {
@@ -104,13 +104,13 @@ impl Preparer<'_> {
             checkpointing,
             obstacle: obstacle.to_owned(),
         };
-        let before = self.node.desk().preparation.replace(preparation);
+        let before = self.node.lock_state().preparation.replace(preparation);
         if before.is_none_or(|before| before.checkpointing != checkpointing) {
             self.node.report_now.notify_one();
         }
     }
 
-    async fn prove(&self) -> Result<(), Refusal> {
+    async fn rehearse(&self) -> Result<(), PrepareError> {
         let instance = &self.server.instance;
         self.report(true, "the primary is performing a checkpoint");
         let mut checkpoint = instance.timed_checkpoint().await?;
@@ -120,7 +120,7 @@ impl Preparer<'_> {
             if begun.elapsed() < self.deadline {
                 Ok(())
             } else {
-                Err(Refusal::NotReady(Span(self.deadline), obstacle))
+                Err(PrepareError::NotReady(HumanDuration(self.deadline), obstacle))
             }
         };
         loop {
@@ -141,9 +141,9 @@ impl Preparer<'_> {
             wait(format!(
                 "writes would stop for too long: a checkpoint takes {} and the target's replay takes {} (limit: {}); \
                  reduce the write load or raise switchover_deadline_ms",
-                Span(checkpoint),
-                Span(replay),
-                Span(limit.max(QUICK))
+                HumanDuration(checkpoint),
+                HumanDuration(replay),
+                HumanDuration(limit.max(QUICK_REHEARSAL))
             ))?;
             previous = Some(checkpoint + replay);
             checkpoint = instance.timed_checkpoint().await?;
@@ -172,7 +172,7 @@ impl Preparer<'_> {
         let senders = primary
             .standbys
             .iter()
-            .filter(|sender| state.follower(to, &sender.application_name).is_some());
+            .filter(|sender| state.parse_application_name(to, &sender.application_name).is_some());
         let Some(replayed) = senders.map(|sender| sender.replay).max() else {
             return Some(format!("node \"{name}\" is not streaming from the primary"));
         };
@@ -196,7 +196,7 @@ impl Preparer<'_> {
         let rule = state.sync_rule()?;
         let is_ready = |member: &&NodeId| {
             primary.standbys.iter().any(|sender| {
-                sender.replay >= mark && state.follower(**member, &sender.application_name).is_some()
+                sender.replay >= mark && state.parse_application_name(**member, &sender.application_name).is_some()
             })
         };
         let ready = rule.members.iter().filter(is_ready).count();
@@ -209,19 +209,19 @@ impl Preparer<'_> {
     }
 
     /// Pauses the poolers, reports readiness, and waits for the coordinator.
-    async fn pause_clients(&self) -> Result<(), Refusal> {
+    async fn pause_clients(&self) -> Result<(), PrepareError> {
         let _hold = match self.node.poolers.get() {
             Some(poolers) => Some(poolers.pause(self.server.instance.tcp_backends()).await?),
             None => None,
         };
         self.report(false, "waiting for the coordinator");
-        self.node.desk().memory.checkpoint_for = Some(self.switchover.request.clone());
+        self.node.lock_state().memory.checkpoint_for = Some(self.switchover.request.clone());
         self.node.report_now.notify_one();
         let mut states = self.node.consensus.watch();
         let proceeded = states.wait_for(|state| state.switchover.as_ref() != Some(&self.switchover));
         if tokio::time::timeout(PAUSE_TIMEOUT, proceeded).await.is_err() {
-            self.node.desk().memory.checkpoint_for = None;
-            return Err(Refusal::NotConfirmed);
+            self.node.lock_state().memory.checkpoint_for = None;
+            return Err(PrepareError::NotConfirmed);
         }
         Ok(())
     }
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rehearsals_repeat_until_they_are_quick_or_stop_improving_below_the_limit() {
+    fn repeats_rehearsal_until_quick_or_stable() {
         let proceeds = |took, previous: Option<u64>| {
             is_short_enough(
                 Duration::from_secs(took),

@@ -1,6 +1,6 @@
 //! Archives and removes WAL when the server cannot: on a full volume, and on a former primary.
 
-use super::node::{Node, ServerSide};
+use super::node::{Node, ManagedServer};
 use agent_core::pg::{ControlFile, Lsn};
 use agent_core::view::Server;
 use agent_postgres::{Backlog, PgError};
@@ -22,7 +22,7 @@ pub async fn run(node: Arc<Node>, stop: watch::Receiver<bool>) {
     let Some(server) = &node.server else { return };
     let mut failing = false;
     while !*stop.borrow() {
-        let result = pass(&node, server).await;
+        let result = clear_backlog(&node, server).await;
         if !failing && let Err(error) = &result {
             tracing::warn!(%error, "could not clear the WAL backlog; retrying");
         }
@@ -31,8 +31,8 @@ pub async fn run(node: Arc<Node>, stop: watch::Receiver<bool>) {
     }
 }
 
-async fn pass(node: &Node, server: &ServerSide) -> Result<(), PgError> {
-    let _turn = server.wal_backlog.lock().await;
+async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgError> {
+    let _backlog_guard = server.wal_backlog.lock().await;
     if !is_managed(node) {
         return Ok(());
     }
@@ -43,10 +43,10 @@ async fn pass(node: &Node, server: &ServerSide) -> Result<(), PgError> {
         .disk_reserve_bytes
         .max(MIN_RESERVE);
     let full = server
-        .vitals
+        .probe_results
         .borrow()
         .wal_disk()
-        .is_some_and(|disk| !disk.has_room(reserve));
+        .is_some_and(|disk| !disk.has_headroom(reserve));
     let mut horizon = None;
     if full {
         let ignored = dispensable_slots(node, server).await?;
@@ -67,13 +67,13 @@ async fn pass(node: &Node, server: &ServerSide) -> Result<(), PgError> {
 }
 
 /// Makes a last attempt to archive the backlog, which `pg_rewind` removes.
-pub(super) async fn archive_before_rewind(node: &Node, server: &ServerSide) {
+pub(super) async fn archive_before_rewind(node: &Node, server: &ManagedServer) {
     // The operator's archive is the only one that depends on this node.
     if node.archive.get().is_some() {
         return;
     }
     let attempt = async {
-        let _turn = server.wal_backlog.lock().await;
+        let _backlog_guard = server.wal_backlog.lock().await;
         server.instance.archive_backlog(&backlog(node, None)).await
     };
     let error = match tokio::time::timeout(REWIND_DELAY, attempt).await {
@@ -102,8 +102,8 @@ fn is_managed(node: &Node) -> bool {
         || state.restores.running.is_some()
         || state.maintenance.contains(&node.id())
         || state.fenced.contains_key(&node.id());
-    let desk = node.desk();
-    usable && !suspended && desk.job.is_none() && desk.restored.is_none() && !desk.memory.broken
+    let driver_state = node.lock_state();
+    usable && !suspended && driver_state.job.is_none() && driver_state.restored.is_none() && !driver_state.memory.broken
 }
 
 /// The other members' control files, by slot name.
@@ -118,7 +118,7 @@ fn members(node: &Node) -> BTreeMap<String, ControlFile> {
 }
 
 /// The slots of members that are not reporting, if those members can catch up from the archive.
-async fn dispensable_slots(node: &Node, server: &ServerSide) -> Result<Vec<String>, PgError> {
+async fn dispensable_slots(node: &Node, server: &ManagedServer) -> Result<Vec<String>, PgError> {
     let state = node.consensus.state();
     let control = node.observed.borrow().as_ref().and_then(|(_, pg)| pg.control);
     let served = state.history.iter().rfind(|record| record.opened_at.is_some());
@@ -152,10 +152,10 @@ fn backlog(node: &Node, removable_before: Option<Lsn>) -> Backlog {
         }
         _ => None,
     });
-    let own = state.history.iter().filter(|record| record.holder == node.id());
+    let own_epochs = state.history.iter().filter(|record| record.holder == node.id());
     Backlog {
         history,
-        own_timelines: own.map(|record| record.timeline).collect(),
+        own_timelines: own_epochs.map(|record| record.timeline).collect(),
         removable_before,
     }
 }

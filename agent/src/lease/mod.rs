@@ -8,14 +8,14 @@
 
 mod addresses;
 pub mod clock;
-mod guarded;
+mod guard_link;
 mod pledge;
 mod shared;
-mod sides;
+mod state;
 mod suspension;
 mod thread;
 mod wire;
 
 pub use pledge::{Pledge, PledgeError, PledgeFile};
-pub use shared::{Fences, KernelRefusal, Lease, LeaseStatus, ReleaseAnswer};
+pub use shared::{Fences, PacketFilterError, Lease, LeaseStatus, ReleaseAnswer};
 pub use thread::{StartError, start};

@@ -62,9 +62,9 @@ impl PledgeFile {
         match File::open(&self.path) {
             Ok(mut file) => file
                 .read_to_end(&mut bytes)
-                .map_err(|source| self.file("read", source))?,
+                .map_err(|source| self.io_error("read", source))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Pledge::default()),
-            Err(source) => return Err(self.file("open", source)),
+            Err(source) => return Err(self.io_error("open", source)),
         };
         let damaged = || PledgeError::Damaged {
             path: self.path.clone(),
@@ -77,9 +77,9 @@ impl PledgeFile {
             word.copy_from_slice(&bytes[at..at + 8]);
             u64::from_be_bytes(word)
         };
-        let mut sum = [0; 4];
-        sum.copy_from_slice(&bytes[LENGTH - 4..]);
-        if u32::from_be_bytes(sum) != crc32c(&bytes[..LENGTH - 4]) {
+        let mut checksum = [0; 4];
+        checksum.copy_from_slice(&bytes[LENGTH - 4..]);
+        if u32::from_be_bytes(checksum) != crc32c(&bytes[..LENGTH - 4]) {
             return Err(damaged());
         }
         Ok(Pledge {
@@ -96,10 +96,10 @@ impl PledgeFile {
         let limit = u64::try_from(pledge.promise_limit.as_millis()).unwrap_or(u64::MAX);
         bytes.extend_from_slice(&limit.to_be_bytes());
         bytes.extend_from_slice(&crc32c(&bytes).to_be_bytes());
-        durable::replace(&self.path, &bytes).map_err(|source| self.file("write", source))
+        durable::replace(&self.path, &bytes).map_err(|source| self.io_error("write", source))
     }
 
-    fn file(&self, doing: &'static str, source: io::Error) -> PledgeError {
+    fn io_error(&self, doing: &'static str, source: io::Error) -> PledgeError {
         PledgeError::File {
             doing,
             path: self.path.clone(),
@@ -115,7 +115,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn it_is_read_as_it_was_written_and_its_absence_is_no_error() {
+    fn round_trips_and_defaults_without_a_file() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let file = PledgeFile::new(dir.path());
         assert_eq!(file.load().expect("absent"), Pledge::default());
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_or_missing_byte_is_damage_and_never_another_pledge() {
+    fn detects_flipped_and_missing_bytes() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let file = PledgeFile::new(dir.path());
         file.store(Pledge {
@@ -138,9 +138,9 @@ mod tests {
         .expect("written");
         let good = fs::read(&file.path).expect("readable");
         for at in 0..good.len() {
-            let mut wrong = good.clone();
-            wrong[at] ^= 0x10;
-            fs::write(&file.path, &wrong).expect("writable");
+            let mut corrupted = good.clone();
+            corrupted[at] ^= 0x10;
+            fs::write(&file.path, &corrupted).expect("writable");
             assert!(
                 matches!(file.load(), Err(PledgeError::Damaged { .. })),
                 "byte {at}"
@@ -157,8 +157,8 @@ mod tests {
         #![proptest_config(mangled::cases(64))]
 
         #[test]
-        fn a_mangled_file_is_damage_that_names_it_and_the_way_back(
-            (pledge, faults) in (any::<u64>(), 0..u64::MAX / 2).prop_flat_map(|(epoch, limit)| {
+        fn damage_error_names_the_file_and_a_remedy(
+            (pledge, mangled_bytes) in (any::<u64>(), 0..u64::MAX / 2).prop_flat_map(|(epoch, limit)| {
                 let pledge = Pledge {
                     epoch: Epoch(epoch),
                     promise_limit: Duration::from_millis(limit),
@@ -171,12 +171,12 @@ mod tests {
         ) {
             let dir = tempfile::tempdir().expect("a temporary directory");
             let file = PledgeFile::new(dir.path());
-            fs::write(&file.path, &faults).expect("writable");
+            fs::write(&file.path, &mangled_bytes).expect("writable");
             match file.load() {
                 Ok(found) => prop_assert_eq!(found, pledge),
                 Err(error) => {
-                    let told = error.to_string();
-                    prop_assert!(told.contains("pledge") && told.contains("state_dir"), "{}", told);
+                    let message = error.to_string();
+                    prop_assert!(message.contains("pledge") && message.contains("state_dir"), "{}", message);
                 }
             }
         }

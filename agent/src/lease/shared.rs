@@ -2,9 +2,9 @@
 
 use super::addresses::Addresses;
 use super::clock;
-use super::guarded::Guarded;
+use super::guard_link::GuardLink;
 use super::pledge::{Pledge, PledgeError, PledgeFile};
-use super::sides::Sides;
+use super::state::LeaseState;
 use super::suspension::keep_until;
 use super::wire::Key;
 use agent_core::cluster::{ClusterState, LeaseVoters, StonithMode};
@@ -13,12 +13,12 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::lease::{Holder, Support, Voter};
 use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use agent_core::view::{FenceReceipt, VoterReport};
 use agent_fencing::Fencer;
 use agent_fencing::guard::Guard;
-use agent_fencing::kernel_lease::{KernelLease, KernelLeaseError, Wanted};
-use agent_ports::names::Names;
+use agent_fencing::kernel_lease::{KernelLease, KernelLeaseError, FilterState};
+use agent_ports::resolver::AddressCache;
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -74,7 +74,7 @@ impl LeaseStatus {
         }
     }
 
-    fn is_renewed_by(&self, next: &LeaseStatus) -> bool {
+    fn differs_only_by_renewal(&self, next: &LeaseStatus) -> bool {
         let renewed = LeaseStatus {
             deadline: self.deadline.and(next.deadline),
             renewed: next.renewed,
@@ -93,27 +93,27 @@ impl LeaseStatus {
 
 /// Why the kernel lease could not be opened to clients.
 #[derive(Debug, thiserror::Error)]
-pub enum KernelRefusal {
+pub enum PacketFilterError {
     #[error("lease expired before the packet filter accepted clients")]
-    LeaseOver,
+    LeaseExpired,
     #[error(
         "could not set up the kernel lease within {}; check \"nft list tables\"",
-        Span(KERNEL_ANSWERS)
+        HumanDuration(KERNEL_TIMEOUT)
     )]
-    Silent,
+    TimedOut,
     #[error("could not set up the kernel lease: {0}")]
     Failed(KernelLeaseError),
 }
 
 /// How often a member's name is resolved again. The second interval applies while the member is silent.
-const LOOKED_UP: Duration = Duration::from_secs(10);
-const LOOKED_UP_IN_VAIN: Duration = Duration::from_secs(1);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+const SILENT_RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a replaced datagram key is still accepted.
-const FORMER_KEY: Duration = Duration::from_secs(60);
+const FORMER_KEY_GRACE: Duration = Duration::from_secs(60);
 
 /// How long to wait for the packet filter to open.
-const KERNEL_ANSWERS: Duration = Duration::from_millis(500);
+const KERNEL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A voter's reply to a release request.
 #[derive(Debug)]
@@ -142,37 +142,37 @@ pub struct Lease {
 }
 
 pub(super) struct Shared {
-    pub(super) sides: Mutex<Sides>,
+    pub(super) lease_state: Mutex<LeaseState>,
     pub(super) socket: UdpSocket,
     pub(super) status: watch::Sender<LeaseStatus>,
     pub(super) fencer: Option<Fencer>,
     pub(super) kernel: Option<KernelLease>,
-    names: Names,
+    names: AddressCache,
     /// The number of iterations of the lease thread.
-    pub(super) turns: AtomicU64,
+    pub(super) iterations: AtomicU64,
     file: PledgeFile,
     /// Serializes writes of the pledge file, so that an older pledge never replaces a newer one.
-    writing: Mutex<()>,
+    pledge_write_lock: Mutex<()>,
 }
 
 impl Shared {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Sides> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, LeaseState> {
         // The agent aborts on a panic, so the lock is poisoned only in tests.
-        self.sides.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lease_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn publish(&self, sides: &Sides) {
-        let status = sides.status();
+    pub(super) fn publish(&self, lease_state: &LeaseState) {
+        let status = lease_state.status();
         let mut before = status;
         self.status.send_if_modified(|old| {
             before = std::mem::replace(old, status);
-            !before.is_renewed_by(&status)
+            !before.differs_only_by_renewal(&status)
         });
         if let Some(kernel) = &self.kernel
             && before.deadline != status.deadline
         {
-            let wanted = status.deadline.map_or(Wanted::Closed, Wanted::OpenUntil);
-            kernel.want(status.epoch, wanted);
+            let filter_state = status.deadline.map_or(FilterState::Closed, FilterState::OpenUntil);
+            kernel.request_state(status.epoch, filter_state);
         }
         if let Some(kernel) = self.kernel.as_ref().filter(|_| {
             before.kill_at != status.kill_at || (before.deadline.is_none() && status.deadline.is_some())
@@ -190,41 +190,41 @@ impl Lease {
     }
 
     /// Lets all traffic pass. The caller guarantees that this node never again writes in `epoch` or an earlier one.
-    pub fn needs_no_lease(&self, epoch: Epoch) {
+    pub fn disarm_kernel_lease(&self, epoch: Epoch) {
         if let Some(kernel) = &self.shared.kernel {
-            kernel.want(epoch, Wanted::Unarmed);
+            kernel.request_state(epoch, FilterState::Unarmed);
         }
     }
 
     /// Opens the packet filter until the lease's deadline, and waits for that to take effect. This precedes a
     /// promotion. Returns immediately without a kernel lease.
-    pub async fn admits_clients(&self) -> Result<(), KernelRefusal> {
+    pub async fn open_kernel_lease(&self) -> Result<(), PacketFilterError> {
         let Some(kernel) = &self.shared.kernel else {
             return Ok(());
         };
         let LeaseStatus { epoch, deadline, .. } = self.status();
-        let deadline = deadline.ok_or(KernelRefusal::LeaseOver)?;
-        let order = kernel.want(epoch, Wanted::OpenUntil(deadline));
-        let standing = tokio::time::timeout(KERNEL_ANSWERS, kernel.carried_out(order))
+        let deadline = deadline.ok_or(PacketFilterError::LeaseExpired)?;
+        let request = kernel.request_state(epoch, FilterState::OpenUntil(deadline));
+        let filter_status = tokio::time::timeout(KERNEL_TIMEOUT, kernel.wait_until_applied(request))
             .await
-            .map_err(|_| KernelRefusal::Silent)?;
-        match (standing.trouble, standing.state) {
-            (Some(error), _) => Err(KernelRefusal::Failed(error)),
-            (None, Wanted::OpenUntil(_)) => Ok(()),
-            (None, _) => Err(KernelRefusal::LeaseOver),
+            .map_err(|_| PacketFilterError::TimedOut)?;
+        match (filter_status.last_error, filter_status.state) {
+            (Some(error), _) => Err(PacketFilterError::Failed(error)),
+            (None, FilterState::OpenUntil(_)) => Ok(()),
+            (None, _) => Err(PacketFilterError::LeaseExpired),
         }
     }
 
     /// Returns a counter that increases many times a second unless the lease thread hangs.
     #[must_use]
-    pub fn turns(&self) -> u64 {
-        self.shared.turns.load(Ordering::Relaxed)
+    pub fn iterations(&self) -> u64 {
+        self.shared.iterations.load(Ordering::Relaxed)
     }
 
     /// Returns why this node has no guard, and therefore cannot hold a lease. `None` if it has one or needs none.
     #[must_use]
-    pub fn guard_trouble(&self) -> Option<String> {
-        self.shared.lock().guarded.as_ref()?.trouble()
+    pub fn guard_error(&self) -> Option<String> {
+        self.shared.lock().guard_link.as_ref()?.last_error()
     }
 
     /// Returns a receiver for changes of the lease. Ordinary renewals do not wake it.
@@ -235,89 +235,89 @@ impl Lease {
 
     /// Applies the replicated state: epoch, lease holder, voters, addresses and timing. Never blocks.
     ///
-    /// A voter with an unresolved name gets renewals once it is resolved ([`Lease::look_addresses_up`]). Timing that
-    /// needs a longer promise than the local voter may give ([`Lease::allows`]) is not applied yet.
-    pub fn follow(&self, me: NodeId, state: &ClusterState) {
+    /// A voter with an unresolved name gets renewals once it is resolved ([`Lease::refresh_addresses`]). Timing that
+    /// needs a longer promise than the local voter may give ([`Lease::allows_promise`]) is not applied yet.
+    pub fn apply_cluster_state(&self, me: NodeId, state: &ClusterState) {
         let names = state.members.iter().map(|(node, member)| (*node, &member.peer));
         let found = names
             .clone()
-            .map(|(_, name)| self.shared.names.known(name, LOOKED_UP));
+            .map(|(_, name)| self.shared.names.cached(name, RESOLVE_INTERVAL));
         let found: Vec<_> = found.collect();
-        let mut sides = self.shared.lock();
-        sides.me = me;
+        let mut lease_state = self.shared.lock();
+        lease_state.me = me;
         let key = Key::derive(&state.cluster_id, state.secrets.replication_password.expose());
-        if let Some(former) = sides.key.replace(key.clone()).filter(|former| *former != key) {
-            sides.former_key = Some((former, clock::read().plus(FORMER_KEY)));
+        if let Some(former) = lease_state.key.replace(key.clone()).filter(|former| *former != key) {
+            lease_state.former_key = Some((former, clock::read().plus(FORMER_KEY_GRACE)));
         }
-        sides
+        lease_state
             .peers
-            .follow(names.clone().map(|(node, name)| (node, name.clone())).collect());
+            .set_members(names.clone().map(|(node, name)| (node, name.clone())).collect());
         for ((node, name), found) in names.zip(found) {
-            sides.peers.found(node, name, found);
+            lease_state.peers.set_resolved(node, name, found);
         }
-        if state.voters.unsettled() && sides.voters.version != state.voters.version {
+        if state.voters.has_old_sets() && lease_state.voters.version != state.voters.version {
             // The old voters are needed until the next renewal.
-            sides.next_renewal = clock::read();
+            lease_state.next_renewal = clock::read();
         }
-        sides.voters = state.voters.clone();
+        lease_state.voters = state.voters.clone();
         // Older voters take a probe for a sign of new commits. STONITH would power off a node that gives no receipt.
-        sides.may_suspend = state.level >= 3 && state.settings.stonith == StonithMode::None;
-        if sides.voter.promise_limit() >= state.settings.timing.promise() {
-            sides.timing = state.settings.timing;
+        lease_state.may_suspend = state.level >= 3 && state.settings.stonith == StonithMode::None;
+        if lease_state.voter.promise_limit() >= state.settings.timing.promise() {
+            lease_state.timing = state.settings.timing;
         }
-        let (lease, interval) = (sides.timing.lease(), sides.timing.renew());
-        sides.peers.expect_every(interval);
-        let held = sides.holder.as_ref().map(Holder::epoch);
+        let (lease, interval) = (lease_state.timing.lease(), lease_state.timing.renew());
+        lease_state.peers.set_interval(interval);
+        let held = lease_state.holder.as_ref().map(Holder::epoch);
         match (state.holder == Some(me), held) {
             (true, Some(epoch)) if epoch == state.epoch => {
-                if let Some(holder) = sides.holder.as_mut() {
+                if let Some(holder) = lease_state.holder.as_mut() {
                     holder.set_lease(lease);
                 }
             }
-            (true, _) if state.epoch > sides.fenced && state.epoch >= sides.voter.pledge() => {
-                sides.before = sides.holder.take();
-                sides.holder = Some(Holder::new(state.epoch, lease));
-                sides.next_renewal = clock::read();
+            (true, _) if state.epoch > lease_state.fenced && state.epoch >= lease_state.voter.pledge() => {
+                lease_state.previous_holder = lease_state.holder.take();
+                lease_state.holder = Some(Holder::new(state.epoch, lease));
+                lease_state.next_renewal = clock::read();
             }
             (false, Some(epoch)) => {
                 // Another node holds a later epoch, so this node's lease has ended, whatever its clocks say.
-                sides.holder = None;
-                sides.before = None;
-                if sides.fenced < epoch
+                lease_state.holder = None;
+                lease_state.previous_holder = None;
+                if lease_state.fenced < epoch
                     && let Some(fencer) = &self.shared.fencer
                 {
-                    fencer.lease_over(epoch);
+                    fencer.on_lease_end(epoch);
                 }
             }
             _ => {}
         }
-        self.shared.publish(&sides);
-        drop(sides);
+        self.shared.publish(&lease_state);
+        drop(lease_state);
         self.wake();
     }
 
     /// Applies the latest resolved addresses, and starts background lookups for outdated ones. The names of silent
     /// voters are resolved more often.
-    pub fn look_addresses_up(&self) {
+    pub fn refresh_addresses(&self) {
         let now = clock::read();
-        let sides = self.shared.lock();
-        let others = sides.peers.names().filter(|(node, ..)| *node != sides.me);
-        let asked: Vec<(NodeId, String, Duration)> = others
+        let lease_state = self.shared.lock();
+        let others = lease_state.peers.names().filter(|(node, ..)| *node != lease_state.me);
+        let lookups: Vec<(NodeId, String, Duration)> = others
             .map(|(node, name, heard)| {
-                let age = match sides.is_silent(heard, now) {
-                    true => LOOKED_UP_IN_VAIN,
-                    false => LOOKED_UP,
+                let age = match lease_state.is_silent(heard, now) {
+                    true => SILENT_RESOLVE_INTERVAL,
+                    false => RESOLVE_INTERVAL,
                 };
                 (node, name.to_owned(), age)
             })
             .collect();
-        drop(sides);
-        let mut news = false;
-        for (node, name, age) in asked {
-            let found = self.shared.names.known(&name, age);
-            news |= self.shared.lock().peers.found(node, &name, found);
+        drop(lease_state);
+        let mut changed = false;
+        for (node, name, age) in lookups {
+            let found = self.shared.names.cached(&name, age);
+            changed |= self.shared.lock().peers.set_resolved(node, &name, found);
         }
-        if news {
+        if changed {
             // Renew immediately, because a voter that was unreachable may now be reachable.
             self.shared.lock().next_renewal = now;
             self.wake();
@@ -326,7 +326,7 @@ impl Lease {
 
     /// Returns whether the local voter may give a promise of this duration; see [`Lease::allow_promises`].
     #[must_use]
-    pub fn allows(&self, promise: Duration) -> bool {
+    pub fn allows_promise(&self, promise: Duration) -> bool {
         self.shared.lock().voter.promise_limit() >= promise
     }
 
@@ -336,14 +336,14 @@ impl Lease {
     ///
     /// Fails if the file cannot be written. The voter then still gives shorter promises.
     pub fn allow_promises(&self, limit: Duration) -> Result<(), PledgeError> {
-        let _one_writer = self.shared.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.shared.pledge_write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let pledge = {
-            let sides = self.shared.lock();
-            if sides.voter.promise_limit() >= limit {
+            let lease_state = self.shared.lock();
+            if lease_state.voter.promise_limit() >= limit {
                 return Ok(());
             }
             Pledge {
-                epoch: sides.voter.pledge(),
+                epoch: lease_state.voter.pledge(),
                 promise_limit: limit,
             }
         };
@@ -355,11 +355,11 @@ impl Lease {
     /// The longest delay of a lease datagram from each node since both agents started. `agents` are the peers' incarnations.
     #[must_use]
     pub fn longest_silences_ms(&self, agents: &[(NodeId, u64)]) -> Vec<(NodeId, u64)> {
-        let mut sides = self.shared.lock();
+        let mut lease_state = self.shared.lock();
         for (node, incarnation) in agents {
-            sides.peers.runs_as(*node, *incarnation);
+            lease_state.peers.set_incarnation(*node, *incarnation);
         }
-        sides.peers.longest_silences_ms()
+        lease_state.peers.longest_silences_ms()
     }
 
     /// Returns the voter's report for the coordinator.
@@ -371,11 +371,11 @@ impl Lease {
     /// Returns how much longer this node is bound to epochs below `next`, taking `receipt` into account.
     #[must_use]
     pub fn bound_for(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Duration {
-        let mut sides = self.shared.lock();
+        let mut lease_state = self.shared.lock();
         if let Some(receipt) = receipt {
-            sides.voter.receipt(receipt);
+            lease_state.voter.on_receipt(receipt);
         }
-        sides.bound_for(next, clock::read())
+        lease_state.bound_for(next, clock::read())
     }
 
     /// Pledges to `next` unless this node is still bound. Blocks until the pledge is on disk.
@@ -384,21 +384,21 @@ impl Lease {
     ///
     /// Fails if the pledge cannot be written. The voter still rejects earlier epochs, but the pledge is not reported.
     pub fn release(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Result<ReleaseAnswer, PledgeError> {
-        let _one_writer = self.shared.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self.shared.pledge_write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let pledge = {
-            let mut sides = self.shared.lock();
+            let mut lease_state = self.shared.lock();
             if let Some(receipt) = receipt {
-                sides.voter.receipt(receipt);
+                lease_state.voter.on_receipt(receipt);
             }
-            let bound = sides.bound_for(next, clock::read());
+            let bound = lease_state.bound_for(next, clock::read());
             if !bound.is_zero() {
                 return Ok(ReleaseAnswer::Bound(bound));
             }
-            sides.voter.release(next);
-            self.shared.publish(&sides);
+            lease_state.voter.release(next);
+            self.shared.publish(&lease_state);
             Pledge {
-                epoch: sides.voter.pledge(),
-                promise_limit: sides.voter.promise_limit(),
+                epoch: lease_state.voter.pledge(),
+                promise_limit: lease_state.voter.promise_limit(),
             }
         };
         // Written again even if the voter had pledged before: an earlier write may have failed.
@@ -407,28 +407,28 @@ impl Lease {
     }
 
     /// Records that the server of `epoch` was fenced. This agent never renews that epoch again.
-    pub fn fenced(&self, epoch: Epoch) {
+    pub fn record_fenced(&self, epoch: Epoch) {
         // First, or the end of the lease would close the packet filter briefly. That resets the connection of a standby
         // that is still receiving the shutdown checkpoint.
-        self.needs_no_lease(epoch);
+        self.disarm_kernel_lease(epoch);
         let mut guard = self.shared.lock();
-        let sides = &mut *guard;
-        sides.fenced = sides.fenced.max(epoch);
-        sides.end_up_to(epoch);
-        if let Some(guarded) = &mut sides.guarded {
+        let lease_state = &mut *guard;
+        lease_state.fenced = lease_state.fenced.max(epoch);
+        lease_state.end_up_to(epoch);
+        if let Some(guarded) = &mut lease_state.guard_link {
             guarded.disarm(epoch);
         }
-        self.shared.publish(sides);
+        self.shared.publish(lease_state);
     }
 
     /// Ends the lease of `epoch` early, before its server has been fenced.
     pub fn stop_renewing(&self, epoch: Epoch) {
-        let mut sides = self.shared.lock();
-        if let Some(holder) = sides.holder.as_mut().filter(|holder| holder.epoch() <= epoch) {
+        let mut lease_state = self.shared.lock();
+        if let Some(holder) = lease_state.holder.as_mut().filter(|holder| holder.epoch() <= epoch) {
             holder.end();
         }
-        self.shared.publish(&sides);
-        drop(sides);
+        self.shared.publish(&lease_state);
+        drop(lease_state);
         self.wake();
     }
 
@@ -445,17 +445,17 @@ impl Lease {
         file: PledgeFile,
         pledge: Pledge,
         incarnation: u64,
-        names: Names,
+        names: AddressCache,
     ) -> Lease {
         let now = clock::read();
-        let sides = Sides {
+        let lease_state = LeaseState {
             me: NodeId(0),
             incarnation,
             key: None,
             former_key: None,
-            voter: Voter::started(pledge.epoch, pledge.promise_limit, now),
+            voter: Voter::on_start(pledge.epoch, pledge.promise_limit, now),
             holder: None,
-            before: None,
+            previous_holder: None,
             fenced: Epoch(0),
             voters: LeaseVoters::default(),
             peers: Addresses::default(),
@@ -463,23 +463,23 @@ impl Lease {
             support: Support::unknown(now.plus(pledge.promise_limit)),
             timing: Timing::default(),
             next_renewal: now,
-            guarded: fences.guard.map(Guarded::new),
+            guard_link: fences.guard.map(GuardLink::new),
             suspension: Duration::ZERO,
             may_suspend: false,
             restart_by: None,
             last_suspended: None,
         };
-        let status = watch::channel(sides.status()).0;
+        let status = watch::channel(lease_state.status()).0;
         let shared = Shared {
-            sides: Mutex::new(sides),
+            lease_state: Mutex::new(lease_state),
             socket,
             status,
             fencer: fences.fencer,
             kernel: fences.kernel,
             names,
-            turns: AtomicU64::new(0),
+            iterations: AtomicU64::new(0),
             file,
-            writing: Mutex::new(()),
+            pledge_write_lock: Mutex::new(()),
         };
         Lease {
             shared: Arc::new(shared),

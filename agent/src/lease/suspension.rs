@@ -6,8 +6,8 @@ use agent_core::time::ClockReading;
 use std::time::Duration;
 
 /// How long the voters wait for a restarting agent, unless their promises are longer.
-const RESTART_WITHIN: Duration = Duration::from_secs(6);
-const PREPARE_WITHIN: Duration = Duration::from_millis(500);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(6);
+const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
 
 /// Connections must be reset again by the time the guard kills the server: see `KernelLease::reset_connections`.
@@ -33,15 +33,15 @@ impl Lease {
         let (Some(kernel), true) = (&self.shared.kernel, self.status().valid()) else {
             return;
         };
-        let by = {
-            let mut sides = self.shared.lock();
-            let limit = RESTART_WITHIN
-                .max(sides.timing.promise() + sides.timing.renew())
-                .min(sides.suspension);
-            if !sides.may_suspend || limit <= sides.timing.promise() {
+        let restart_deadline = {
+            let mut lease_state = self.shared.lock();
+            let limit = RESTART_TIMEOUT
+                .max(lease_state.timing.promise() + lease_state.timing.renew())
+                .min(lease_state.suspension);
+            if !lease_state.may_suspend || limit <= lease_state.timing.promise() {
                 return;
             }
-            *sides.restart_by.insert(clock::read().plus(limit))
+            *lease_state.restart_by.insert(clock::read().plus(limit))
         };
         self.wake();
         let prepared = async {
@@ -51,12 +51,12 @@ impl Lease {
             let renewed = self.status().renewed;
             self.shared.lock().next_renewal = clock::read();
             self.wake();
-            kernel.carried_out(kernel.keep_connections(keep_until(by))).await;
+            kernel.wait_until_applied(kernel.keep_connections(keep_until(restart_deadline))).await;
             while self.status().renewed == renewed {
                 tokio::time::sleep(POLL).await;
             }
         };
-        if tokio::time::timeout(PREPARE_WITHIN, prepared).await.is_err() {
+        if tokio::time::timeout(PREPARE_TIMEOUT, prepared).await.is_err() {
             tracing::info!(
                 "the server cannot be suspended, so the next agent must start before the lease expires"
             );

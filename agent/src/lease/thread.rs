@@ -1,11 +1,11 @@
 //! The lease thread's loop: waits for a datagram, a reply from the guard or the next deadline.
 
 use super::clock;
-use super::guarded::Guarded;
+use super::guard_link::GuardLink;
 use super::pledge::{PledgeError, PledgeFile};
 use super::shared::{Fences, Lease, Shared};
 use super::wire::{Datagram, LENGTH};
-use agent_ports::names::Names;
+use agent_ports::resolver::AddressCache;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;
 use socket2::Socket;
@@ -35,11 +35,11 @@ pub enum StartError {
 }
 
 /// The longest wait for a datagram. It bounds how late the thread notices changes made by other threads.
-const LONGEST_WAIT: Duration = Duration::from_millis(50);
+const MAX_WAIT: Duration = Duration::from_millis(50);
 /// Short, so that a guard that fails to freeze the server is noticed well within the fence time.
-const WHILE_SUSPENDED: Duration = Duration::from_millis(5);
+const SUSPENDED_WAIT: Duration = Duration::from_millis(5);
 
-/// Starts the lease thread. The node votes immediately, and renews once [`Lease::follow`] shows that it holds an epoch.
+/// Starts the lease thread. The node votes immediately, and renews once [`Lease::apply_cluster_state`] shows that it holds an epoch.
 ///
 /// `promise` is the configured promise duration, which lets a new node vote from the start.
 pub fn start(
@@ -49,11 +49,11 @@ pub fn start(
     incarnation: u64,
     fences: Fences,
 ) -> Result<Lease, StartError> {
-    start_by(Names::default(), address, state_dir, promise, incarnation, fences)
+    start_with_resolver(AddressCache::default(), address, state_dir, promise, incarnation, fences)
 }
 
-fn start_by(
-    names: Names,
+fn start_with_resolver(
+    names: AddressCache,
     address: SocketAddr,
     state_dir: &Path,
     promise: Duration,
@@ -79,18 +79,18 @@ fn start_by(
 const NOTABLE_STALL: Duration = Duration::from_millis(50);
 
 fn run(shared: &Arc<Shared>) {
-    agent_ports::hardening::run_this_thread_first();
+    agent_ports::hardening::set_realtime_priority();
     let mut buffer = [0; LENGTH + 1];
     loop {
-        shared.turns.fetch_add(1, Ordering::Relaxed);
+        shared.iterations.fetch_add(1, Ordering::Relaxed);
         let (wait, guard) = step(shared);
-        let due = clock::read().plus(wait.min(LONGEST_WAIT));
-        wait_for(&shared.socket, guard.as_deref(), wait.min(LONGEST_WAIT));
+        let due = clock::read().plus(wait.min(MAX_WAIT));
+        wait_for(&shared.socket, guard.as_deref(), wait.min(MAX_WAIT));
         let late = clock::read().since_longest(due);
         if late >= NOTABLE_STALL {
-            let mut sides = shared.lock();
-            let me = sides.me;
-            sides.peers.stalled(me, late);
+            let mut lease_state = shared.lock();
+            let me = lease_state.me;
+            lease_state.peers.record_stall(me, late);
         }
         let Ok((length, from)) = shared.socket.recv_from(&mut buffer) else {
             continue;
@@ -99,18 +99,18 @@ fn run(shared: &Arc<Shared>) {
             send(shared, from, answer);
             continue;
         }
-        let mut sides = shared.lock();
+        let mut lease_state = shared.lock();
         let now = clock::read();
         // Reply with the key that the sender used, which may be the former one.
-        let Some((datagram, key)) = sides.keys(now).find_map(|key| {
+        let Some((datagram, key)) = lease_state.keys(now).find_map(|key| {
             let datagram = Datagram::decode(&buffer[..length], key)?;
             Some((datagram, key.clone()))
         }) else {
             continue;
         };
-        let answer = sides.receive(datagram, from, now);
-        shared.publish(&sides);
-        drop(sides);
+        let answer = lease_state.receive(datagram, from, now);
+        shared.publish(&lease_state);
+        drop(lease_state);
         if let Some(answer) = answer {
             send(shared, from, &answer.encode(&key));
         }
@@ -129,29 +129,29 @@ fn wait_for(socket: &UdpSocket, guard: Option<&Socket>, wait: Duration) {
 /// Performs the work that is due. Returns the time until more is due, and the guard's socket to poll.
 fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
     let now = clock::read();
-    let mut sides = shared.lock();
-    let ended = sides.tend_guard(now);
-    if let Some(epoch) = sides.ran_out(now).max(ended)
+    let mut lease_state = shared.lock();
+    let fenced_epoch = lease_state.synchronize_guard(now);
+    if let Some(epoch) = lease_state.expired_epoch(now).max(fenced_epoch)
         && let Some(fencer) = &shared.fencer
     {
-        fencer.lease_over(epoch);
+        fencer.on_lease_end(epoch);
     }
-    let mut wait = now.until_any(sides.next_renewal);
+    let mut wait = now.until_any(lease_state.next_renewal);
     let mut outgoing = Vec::new();
     if wait.is_zero() {
-        let key = sides.key.clone();
-        outgoing = sides
+        let key = lease_state.key.clone();
+        outgoing = lease_state
             .renewals(now)
             .into_iter()
             .filter_map(|(to, d)| Some((to, d.encode(key.as_ref()?))))
             .collect();
         wait = if outgoing.is_empty() {
-            LONGEST_WAIT
+            MAX_WAIT
         } else {
-            now.until_any(sides.next_renewal)
+            now.until_any(lease_state.next_renewal)
         };
     }
-    for deadline in [sides.holder.as_ref(), sides.before.as_ref()]
+    for deadline in [lease_state.holder.as_ref(), lease_state.previous_holder.as_ref()]
         .into_iter()
         .flatten()
         .filter_map(|h| h.deadline())
@@ -161,12 +161,12 @@ fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
             wait = wait.min(left);
         }
     }
-    if sides.status().suspended {
-        wait = wait.min(WHILE_SUSPENDED);
+    if lease_state.status().suspended {
+        wait = wait.min(SUSPENDED_WAIT);
     }
-    shared.publish(&sides);
-    let guard = sides.guarded.as_ref().and_then(Guarded::line);
-    drop(sides);
+    shared.publish(&lease_state);
+    let guard = lease_state.guard_link.as_ref().and_then(GuardLink::socket);
+    drop(lease_state);
     for (to, bytes) in outgoing {
         send(shared, to, &bytes);
     }

@@ -3,40 +3,40 @@
 use super::*;
 use agent_core::cluster::{ClusterState, Command, Member, MemberKind, Secrets};
 use agent_core::ids::{Epoch, NodeId};
-use agent_ports::LookUp;
+use agent_ports::NameResolver;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Instant;
 
 /// A fake resolver. Looking up a name that it does not have blocks.
 #[derive(Default)]
-struct Records(Mutex<BTreeMap<String, SocketAddr>>);
+struct FakeResolver(Mutex<BTreeMap<String, SocketAddr>>);
 
-impl LookUp for Records {
-    fn look_up(&self, name: &str) -> std::io::Result<Vec<SocketAddr>> {
+impl NameResolver for FakeResolver {
+    fn resolve(&self, name: &str) -> std::io::Result<Vec<SocketAddr>> {
         loop {
-            if let Some(found) = self.0.lock().expect("not poisoned").get(name) {
-                return Ok(vec![*found]);
+            if let Some(entry) = self.0.lock().expect("not poisoned").get(name) {
+                return Ok(vec![*entry]);
             }
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-struct Place {
+struct TestNode {
     lease: Lease,
     address: SocketAddr,
     _dir: tempfile::TempDir,
 }
 
-fn place(records: &Arc<Records>, incarnation: u64) -> Place {
+fn start_node(records: &Arc<FakeResolver>, incarnation: u64) -> TestNode {
     let dir = tempfile::tempdir().expect("a directory");
     let free = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let address = free.local_addr().expect("bound");
     drop(free);
-    let names = Names::new(records.clone());
+    let names = AddressCache::new(records.clone());
     let promise = Duration::from_secs(3);
-    let lease = start_by(
+    let lease = start_with_resolver(
         names,
         address,
         dir.path(),
@@ -44,7 +44,7 @@ fn place(records: &Arc<Records>, incarnation: u64) -> Place {
         incarnation,
         Fences::default(),
     );
-    Place {
+    TestNode {
         lease: lease.expect("a lease"),
         address,
         _dir: dir,
@@ -67,7 +67,7 @@ fn state(peers: &[&str]) -> ClusterState {
         (id, member)
     });
     let mut state = ClusterState::default();
-    let found = Command::Found {
+    let bootstrap = Command::Found {
         cluster_id: "c".to_owned(),
         name: "c".to_owned(),
         members: members.collect(),
@@ -81,7 +81,7 @@ fn state(peers: &[&str]) -> ClusterState {
         awaits_data: false,
         follows: None,
     };
-    state.apply(&found).expect("founded");
+    state.apply(&bootstrap).expect("founded");
     state.apply_voters(1, &[ids().take(peers.len()).collect()]);
     state.epoch = Epoch(1);
     state.holder = Some(NodeId(1));
@@ -97,12 +97,12 @@ fn wait(what: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn an_epoch_is_taken_up_while_the_name_of_another_voter_hangs() {
-    let records = Arc::new(Records::default());
-    let (holder, voter) = (place(&records, 1), place(&records, 1));
+fn hung_name_lookup_does_not_block_an_epoch() {
+    let records = Arc::new(FakeResolver::default());
+    let (holder, voter) = (start_node(&records, 1), start_node(&records, 1));
     let state = state(&[&holder.address.to_string(), &voter.address.to_string(), "dead:7"]);
-    voter.lease.follow(NodeId(2), &state);
-    holder.lease.follow(NodeId(1), &state);
+    voter.lease.apply_cluster_state(NodeId(2), &state);
+    holder.lease.apply_cluster_state(NodeId(1), &state);
     wait("a majority has confirmed the epoch", || {
         holder.lease.status().valid()
     });
@@ -114,35 +114,35 @@ fn an_epoch_is_taken_up_while_the_name_of_another_voter_hangs() {
 }
 
 #[test]
-fn a_voter_that_moved_is_found_again_and_the_holder_is_known_by_its_datagrams() {
-    let records = Arc::new(Records::default());
-    let (holder, voter) = (place(&records, 1), place(&records, 1));
+fn finds_moved_voter_and_learns_holder_address() {
+    let records = Arc::new(FakeResolver::default());
+    let (holder, voter) = (start_node(&records, 1), start_node(&records, 1));
     // The voter's old address, which no longer replies.
     let before = UdpSocket::bind("127.0.0.1:0").expect("a port");
-    let put = |address| records.0.lock().expect("not poisoned").insert("w:7".to_owned(), address);
-    put(before.local_addr().expect("bound"));
+    let set_record = |address| records.0.lock().expect("not poisoned").insert("w:7".to_owned(), address);
+    set_record(before.local_addr().expect("bound"));
     // The voter cannot resolve the lease holder's name.
     let state = state(&["dead:7", "w:7"]);
-    voter.lease.follow(NodeId(2), &state);
-    holder.lease.follow(NodeId(1), &state);
-    let look = || holder.lease.look_addresses_up();
+    voter.lease.apply_cluster_state(NodeId(2), &state);
+    holder.lease.apply_cluster_state(NodeId(1), &state);
+    let refresh = || holder.lease.refresh_addresses();
     before
         .set_read_timeout(Some(Duration::from_millis(20)))
         .expect("set");
     wait("the holder asks where the voter was", || {
-        look();
+        refresh();
         before.recv_from(&mut [0; LENGTH]).is_ok()
     });
-    put(voter.address);
+    set_record(voter.address);
     wait("the voter answers where it is now", || {
-        look();
+        refresh();
         holder.lease.status().valid()
     });
-    let mut handed = state.clone();
-    handed.epoch = Epoch(2);
-    handed.holder = Some(NodeId(2));
-    holder.lease.follow(NodeId(1), &handed);
-    voter.lease.follow(NodeId(2), &handed);
+    let mut next_state = state.clone();
+    next_state.epoch = Epoch(2);
+    next_state.holder = Some(NodeId(2));
+    holder.lease.apply_cluster_state(NodeId(1), &next_state);
+    voter.lease.apply_cluster_state(NodeId(2), &next_state);
     wait("the next holder knows where its voter is", || {
         voter.lease.status().valid()
     });

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 /// The datagram size: `magic, version, kind, 2 spare | from, to | epoch, round | incarnation, duration`, followed by
 /// the first half of an HMAC-SHA256.
-pub const LENGTH: usize = 8 + 6 * 8 + TAG;
-const TAG: usize = 16;
+pub const LENGTH: usize = 8 + 6 * 8 + TAG_LENGTH;
+const TAG_LENGTH: usize = 16;
 const MAGIC: [u8; 4] = *b"pgLs";
 const VERSION: u8 = 1;
 
@@ -28,14 +28,14 @@ impl Key {
         Key(hash.finalize().into())
     }
 
-    fn tag(&self, message: &[u8]) -> [u8; TAG] {
+    fn tag(&self, message: &[u8]) -> [u8; TAG_LENGTH] {
         // HMAC accepts keys of any length, so this cannot fail. A zero tag would only cause the message to be rejected.
         let Ok(mut mac) = Hmac::<Sha256>::new_from_slice(&self.0) else {
-            return [0; TAG];
+            return [0; TAG_LENGTH];
         };
         mac.update(message);
-        let mut tag = [0; TAG];
-        tag.copy_from_slice(&mac.finalize().into_bytes()[..TAG]);
+        let mut tag = [0; TAG_LENGTH];
+        tag.copy_from_slice(&mac.finalize().into_bytes()[..TAG_LENGTH]);
         tag
     }
 
@@ -72,9 +72,9 @@ pub enum Kind {
     Pledged { to: Epoch },
     /// The voter refuses, because its pledge file does not yet cover so long a promise.
     TooLong,
-    /// The lease holder's agent is restarting. Voters wait `patience` after this renewal before a failover. Older
+    /// The lease holder's agent is restarting. Voters wait `timeout` after this renewal before a failover. Older
     /// agents ignore it.
-    Restarting { patience: Duration },
+    Restarting { timeout: Duration },
 }
 
 impl Datagram {
@@ -86,7 +86,7 @@ impl Datagram {
             Kind::Granted => (2, 0),
             Kind::Pledged { to } => (3, to.0),
             Kind::TooLong => (4, 0),
-            Kind::Restarting { patience } => (5, u64::try_from(patience.as_nanos()).unwrap_or(u64::MAX)),
+            Kind::Restarting { timeout } => (5, u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX)),
         };
         let mut bytes = [0; LENGTH];
         bytes[..4].copy_from_slice(&MAGIC);
@@ -103,8 +103,8 @@ impl Datagram {
         for (index, word) in words.into_iter().enumerate() {
             bytes[8 + index * 8..16 + index * 8].copy_from_slice(&word.to_be_bytes());
         }
-        let tag = key.tag(&bytes[..LENGTH - TAG]);
-        bytes[LENGTH - TAG..].copy_from_slice(&tag);
+        let tag = key.tag(&bytes[..LENGTH - TAG_LENGTH]);
+        bytes[LENGTH - TAG_LENGTH..].copy_from_slice(&tag);
         bytes
     }
 
@@ -114,7 +114,7 @@ impl Datagram {
         if bytes.len() != LENGTH || bytes[..4] != MAGIC || bytes[4] != VERSION {
             return None;
         }
-        let (message, tag) = bytes.split_at(LENGTH - TAG);
+        let (message, tag) = bytes.split_at(LENGTH - TAG_LENGTH);
         if !key.verifies(message, tag) {
             return None;
         }
@@ -131,7 +131,7 @@ impl Datagram {
             3 => Kind::Pledged { to: Epoch(word(5)) },
             4 => Kind::TooLong,
             5 => Kind::Restarting {
-                patience: Duration::from_nanos(word(5)),
+                timeout: Duration::from_nanos(word(5)),
             },
             _ => return None,
         };
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_is_read_as_it_was_written() {
+    fn every_kind_round_trips() {
         let key = Key::derive("c", "s");
         for kind in [
             renewal().kind,
@@ -183,14 +183,14 @@ mod tests {
         let key = Key::derive("c", "s");
         let bytes = renewal().encode(&key);
         for at in 0..bytes.len() {
-            let mut wrong = bytes;
-            wrong[at] ^= 1;
-            assert_eq!(Datagram::decode(&wrong, &key), None, "byte {at}");
+            let mut corrupted = bytes;
+            corrupted[at] ^= 1;
+            assert_eq!(Datagram::decode(&corrupted, &key), None, "byte {at}");
         }
     }
 
     #[test]
-    fn another_clusters_datagram_garbage_and_nothing_are_refused() {
+    fn rejects_foreign_empty_and_garbage_datagrams() {
         let key = Key::derive("c", "s");
         assert_eq!(
             Datagram::decode(&renewal().encode(&Key::derive("d", "s")), &key),
@@ -226,7 +226,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_datagram_is_read_as_it_was_sent_and_a_mangled_one_not_at_all(
+        fn round_trips_and_rejects_corruption(
             (sent, found) in datagram().prop_flat_map(|datagram| {
                 let bytes = datagram.encode(&Key::derive("c", "s"));
                 (Just(datagram), mangled::bytes(&bytes))
@@ -241,7 +241,7 @@ mod tests {
         }
 
         #[test]
-        fn rubbish_of_any_length_is_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn rejects_garbage_of_any_length(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             prop_assert_eq!(Datagram::decode(&bytes, &Key::derive("c", "s")), None);
         }
     }

@@ -1,6 +1,6 @@
 //! Restricts an operator's `upgrade plan --bin-dir` to binaries that root or the server's account installed.
 
-use agent_ports::refusal::refuse;
+use agent_ports::grpc_error::refuse;
 use std::io;
 use std::path::Path;
 use tonic::{Code, Status};

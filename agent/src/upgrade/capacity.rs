@@ -1,7 +1,7 @@
 //! Sizes the new servers for logical replication, and checks what the old server and its machine must provide.
 
-use super::checks::{Verdict, told};
-use super::gate::SUBSCRIBER_LIMITS;
+use super::checks::{Severity, check_result};
+use super::reconcile::SUBSCRIBER_LIMITS;
 use agent_core::units::Size;
 use agent_ports::SqlSession;
 use proto::upgrade::Check;
@@ -14,11 +14,11 @@ const WORKERS_PER_DATABASE: u64 = 3;
 const MIN_DATABASES: u64 = 12;
 /// A cautious rate for copying rows into indexed tables.
 const COPY_BYTES_PER_SECOND: u64 = 20 << 20;
-const SAMPLE: Duration = Duration::from_millis(500);
+const WAL_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The size of the old cluster, as measured by the plan.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Scale {
+pub(super) struct ClusterScale {
     pub databases: u64,
     pub bytes: u64,
     /// The largest number of tables in any database.
@@ -47,15 +47,15 @@ impl Parameters {
     }
 
     /// Returns the minimum parameter values for the new servers. None is lower than on the old server.
-    pub fn for_new_servers(&self, scale: Scale, to: u32) -> Result<BTreeMap<String, u64>, String> {
-        let mut least = default_parameters(scale.databases, to);
+    pub fn for_new_servers(&self, scale: ClusterScale, to: u32) -> Result<BTreeMap<String, u64>, String> {
+        let mut minimums = default_parameters(scale.databases, to);
         // The schema is loaded in one transaction, which locks each relation, and its types and constraints.
         let locks = (4 * scale.relations).div_ceil(self.get("max_connections")?.max(1));
-        least.insert("max_locks_per_transaction".to_owned(), locks);
-        for (name, value) in &mut least {
+        minimums.insert("max_locks_per_transaction".to_owned(), locks);
+        for (name, value) in &mut minimums {
             *value = self.0.get(name).map_or(*value, |old| (*old).max(*value));
         }
-        Ok(least)
+        Ok(minimums)
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) fn default_parameters(databases: u64, to: u32) -> BTreeMap<String, u6
 pub(super) async fn checks(
     session: &dyn SqlSession,
     parameters: &Parameters,
-    scale: Scale,
+    scale: ClusterScale,
     copies_files: bool,
 ) -> Result<Vec<Check>, String> {
     let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &scale.databases.to_string());
@@ -91,10 +91,10 @@ pub(super) async fn checks(
     // pg_dump and CREATE PUBLICATION lock every table, and applications need the rest of the lock table.
     let connections = parameters.get("max_connections")?.max(1);
     let locks = (scale.tables * 4 / 3).div_ceil(connections);
-    let present = parameters.get("max_locks_per_transaction")?;
-    let lacks_locks = (present < locks).then(|| {
+    let current_locks = parameters.get("max_locks_per_transaction")?;
+    let lacks_locks = (current_locks < locks).then(|| {
         format!(
-            "max_locks_per_transaction is {present}, but {} tables need {locks}",
+            "max_locks_per_transaction is {current_locks}, but {} tables need {locks}",
             scale.tables
         )
     });
@@ -134,38 +134,38 @@ pub(super) async fn checks(
 
     let restart = "Increase these parameters with `pgctl config set postgres.NAME=VALUE`, then run `pgctl restart --pending`.";
     Ok(vec![
-        told(
+        check_result(
             "rollback-workers",
             "the old cluster has enough workers and origins for a rollback",
-            Verdict::Block,
+            Severity::Block,
             too_low.collect(),
             restart,
         ),
-        told(
+        check_result(
             "locks",
             "the lock table is large enough to read the schema",
-            Verdict::Block,
+            Severity::Block,
             lacks_locks.into_iter().collect(),
             restart,
         ),
-        told(
+        check_result(
             "memory",
             "this machine has memory for a second server",
-            Verdict::Warn,
+            Severity::Warn,
             lacks_memory.into_iter().collect(),
             "Both servers allocate shared_buffers, and huge pages if those are on. Lower it, or use --pg-upgrade.",
         ),
-        told(
+        check_result(
             "wal-rate",
             "the WAL written during the initial copy fits slot_budget_bytes",
-            Verdict::Warn,
+            Severity::Warn,
             exceeds_budget.into_iter().collect(),
             "Increase slot_budget_bytes, or start under less load. Otherwise the copy starts again.",
         ),
-        told(
+        check_result(
             "initial-copy",
             "the method suits the size of the databases",
-            Verdict::Warn,
+            Severity::Warn,
             slow_copy.into_iter().collect(),
             "Add --copy-files. It is much faster than copying rows, and rebuilds no indexes.",
         ),
@@ -193,7 +193,7 @@ async fn wal_rate(session: &dyn SqlSession) -> Result<u64, String> {
         bytes.ok_or_else(|| "could not read the WAL position".to_owned())
     };
     let first = position().await?;
-    tokio::time::sleep(SAMPLE).await;
+    tokio::time::sleep(WAL_SAMPLE_INTERVAL).await;
     Ok(position().await?.saturating_sub(first) * 2)
 }
 
@@ -202,17 +202,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_new_servers_grow_with_the_databases_and_never_get_less_than_the_old_one() {
+    fn new_parameters_scale_and_never_decrease() {
         let old = [
             ("max_connections", 100),
             ("max_wal_senders", 500),
             ("max_locks_per_transaction", 64),
         ];
         let old = Parameters(old.map(|(name, value)| (name.to_owned(), value)).into());
-        let scale = Scale {
+        let scale = ClusterScale {
             databases: 50,
             relations: 100_000,
-            ..Scale::default()
+            ..ClusterScale::default()
         };
         let large = old.for_new_servers(scale, 18).expect("complete");
         assert_eq!(large["max_logical_replication_workers"], 150);
@@ -221,7 +221,7 @@ mod tests {
             (large["max_wal_senders"], large["max_locks_per_transaction"]),
             (500, 4_000)
         );
-        let small = old.for_new_servers(Scale::default(), 17).expect("complete");
+        let small = old.for_new_servers(ClusterScale::default(), 17).expect("complete");
         assert_eq!(small["max_locks_per_transaction"], 64);
         assert!(!small.contains_key("max_active_replication_origins"));
     }

@@ -5,9 +5,9 @@
 //! bucket must be seen equal at least once.
 
 use super::Upgrades;
-use super::primary::{Primary, asked};
+use super::primary::{Primary, query_without_timeout};
 use super::schema::{self, Database};
-use super::turnover::{self, Mark};
+use super::cutover_database::{self, MarkerKind};
 use agent_core::cluster::UpgradePhase;
 use agent_postgres::Session;
 use proto::upgrade::{CompareReply, ComparedTable};
@@ -15,25 +15,25 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The comparison ends after this many rounds in a row in which no further bucket was seen equal.
-const ROUNDS: usize = 10;
+const MAX_IDLE_ROUNDS: usize = 10;
 /// The most tables in one reply, and the time after which it is sent.
-const BATCH: u32 = 1000;
+const MAX_BATCH_TABLES: u32 = 1000;
 const BATCH_TIME: Duration = Duration::from_secs(3);
 /// The pause between two rounds, which lets replication catch up.
-const BETWEEN: Duration = Duration::from_millis(300);
+const ROUND_INTERVAL: Duration = Duration::from_millis(300);
 /// How long the subscriber may take to catch up.
-const IN_STEP_WITHIN: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest that writers wait for the lock, and then for replication.
-const LOCK_WITHIN: Duration = Duration::from_millis(200);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Values are compared as text, so both versions must format them identically.
-const ALIKE: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
+const OUTPUT_SETTINGS: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
     SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = pg_catalog";
 /// The whole row. A bare `t` would mean the column of that name, if the table has one.
-const ROW: &str = "ROW(t.*)::text";
+const ROW_TEXT: &str = "ROW(t.*)::text";
 
 /// The result of comparing one table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Compared {
+struct TableComparison {
     /// The number of rows on the cluster that serves clients.
     rows: u64,
     /// How many of the 256 buckets were never seen equal.
@@ -44,21 +44,21 @@ struct Compared {
 type Buckets = BTreeMap<String, (String, String)>;
 
 /// Compares the table that comes after `after_table` of `after_database`; `None` after the last.
-pub(super) async fn next(
-    room: &Upgrades,
+pub(super) async fn compare_next(
+    upgrades: &Upgrades,
     after_database: &str,
     after_table: &str,
     batch: bool,
 ) -> Result<Option<CompareReply>, String> {
-    let state = room.consensus.state();
+    let state = upgrades.consensus.state();
     let upgrade = state.upgrade.as_ref().ok_or("no upgrade is in progress")?;
     if matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Copying) {
         return Err("the initial copy is not complete".to_owned());
     }
-    let old = Primary::old(&state, upgrade)?;
-    let new = Primary::new(room, &state, upgrade).await?;
+    let old = Primary::of_old_cluster(&state, upgrade)?;
+    let new = Primary::of_new_cluster(upgrades, &state, upgrade).await?;
     // `from` is the cluster that serves clients, and `to` its subscriber.
-    let (from, to) = match upgrade.new_side().refused {
+    let (from, to) = match upgrade.new_cluster_admission().refused {
         Some(_) => (&old, &new),
         None => (&new, &old),
     };
@@ -72,7 +72,7 @@ pub(super) async fn next(
         } else {
             ""
         };
-        let tables = tables_after(from, database, after, if batch { BATCH } else { 1 }).await?;
+        let tables = tables_after(from, database, after, if batch { MAX_BATCH_TABLES } else { 1 }).await?;
         let mut compared = compare_all(from, to, database, tables).await?.into_iter();
         if let Some(first) = compared.next() {
             return Ok(Some(CompareReply {
@@ -99,11 +99,11 @@ async fn compare_all(
         return Ok(all);
     }
     let (from, to) = tokio::try_join!(publisher.open(&database.name), subscriber.open(&database.name))?;
-    tokio::try_join!(asked(&from, ALIKE), asked(&to, ALIKE))?;
-    turnover::pass_a_mark(&from, &to, database, Mark::Comparison, IN_STEP_WITHIN).await?;
+    tokio::try_join!(query_without_timeout(&from, OUTPUT_SETTINGS), query_without_timeout(&to, OUTPUT_SETTINGS))?;
+    cutover_database::wait_for_marker(&from, &to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
     let begun = Instant::now();
     for name in tables {
-        let compared = table((publisher, &from), (subscriber, &to), database, &name).await?;
+        let compared = compare_table((publisher, &from), (subscriber, &to), database, &name).await?;
         all.push(ComparedTable {
             table: name,
             rows: compared.rows,
@@ -132,12 +132,12 @@ async fn tables_after(
          AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = 'pgctl_upgrade') \
          AND prrelid <> 'pgctl_upgrade.mark'::regclass ORDER BY prrelid LIMIT {limit}"
     );
-    let rows = asked(&from.open(&database.name).await?, &sql).await?;
+    let rows = query_without_timeout(&from.open(&database.name).await?, &sql).await?;
     Ok(rows.into_iter().flatten().flatten().collect())
 }
 
 /// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
-async fn share_a_moment(
+async fn take_matching_snapshots(
     publisher: &Primary,
     (from, to): (&Session, &Session),
     database: &Database,
@@ -145,89 +145,89 @@ async fn share_a_moment(
 ) -> Result<(), String> {
     let locker = publisher.open(&database.name).await?;
     // The server releases the lock even if this agent stalls.
-    let limit = LOCK_WITHIN.as_millis();
+    let limit = LOCK_TIMEOUT.as_millis();
     let lock = format!(
         "SET lock_timeout = {limit}; SET idle_in_transaction_session_timeout = {}; BEGIN; LOCK ONLY {table} IN SHARE MODE",
         2 * limit
     );
-    asked(&locker, &lock).await?;
-    turnover::pass_a_mark(from, to, database, Mark::Comparison, LOCK_WITHIN).await?;
+    query_without_timeout(&locker, &lock).await?;
+    cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, LOCK_TIMEOUT).await?;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
-    tokio::try_join!(asked(from, snapshot), asked(to, snapshot))?;
+    tokio::try_join!(query_without_timeout(from, snapshot), query_without_timeout(to, snapshot))?;
     // Success proves that the lock was held until now.
-    asked(&locker, "COMMIT").await.map(drop)
+    query_without_timeout(&locker, "COMMIT").await.map(drop)
 }
 
-async fn table(
+async fn compare_table(
     (publisher, from): (&Primary, &Session),
     (subscriber, to): (&Primary, &Session),
     database: &Database,
     table: &str,
-) -> Result<Compared, String> {
-    let sql = question(from, table).await?;
-    let mut open: Option<Vec<String>> = None;
+) -> Result<TableComparison, String> {
+    let sql = checksum_query(from, table).await?;
+    let mut unmatched: Option<Vec<String>> = None;
     let mut rows = 0;
-    let mut fruitless = 0;
-    while fruitless < ROUNDS {
-        if open.is_some() {
-            tokio::time::sleep(BETWEEN).await;
-            turnover::pass_a_mark(from, to, database, Mark::Comparison, IN_STEP_WITHIN).await?;
+    let mut idle_rounds = 0;
+    while idle_rounds < MAX_IDLE_ROUNDS {
+        if unmatched.is_some() {
+            tokio::time::sleep(ROUND_INTERVAL).await;
+            cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
         }
-        let is_exact = open.is_some()
-            && share_a_moment(publisher, (from, to), database, table)
+        let is_exact = unmatched.is_some()
+            && take_matching_snapshots(publisher, (from, to), database, table)
                 .await
                 .is_ok();
         if is_exact {
-            open = None;
-        } else if open.is_some() {
-            tokio::try_join!(asked(from, "ROLLBACK"), asked(to, "ROLLBACK"))?;
+            unmatched = None;
+        } else if unmatched.is_some() {
+            tokio::try_join!(query_without_timeout(from, "ROLLBACK"), query_without_timeout(to, "ROLLBACK"))?;
         }
-        let (here, there) = tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
+        let (source, target) = tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
         if is_exact {
-            tokio::try_join!(asked(from, "ROLLBACK"), asked(to, "ROLLBACK"))?;
+            tokio::try_join!(query_without_timeout(from, "ROLLBACK"), query_without_timeout(to, "ROLLBACK"))?;
         }
-        rows = here
+        rows = source
             .values()
             .filter_map(|(count, _)| count.parse::<u64>().ok())
             .sum();
-        let differs = |bucket: &&String| here.get(*bucket) != there.get(*bucket);
-        let left: Vec<String> = match &open {
-            Some(open) => open.iter().filter(differs).cloned().collect(),
+        let differs = |bucket: &&String| source.get(*bucket) != target.get(*bucket);
+        let still_unmatched: Vec<String> = match &unmatched {
+            Some(unmatched) => unmatched.iter().filter(differs).cloned().collect(),
             None => {
-                let mut all: Vec<&String> = here.keys().chain(there.keys()).collect();
+                let mut all: Vec<&String> = source.keys().chain(target.keys()).collect();
                 all.sort();
                 all.dedup();
                 all.into_iter().filter(differs).cloned().collect::<Vec<_>>()
             }
         };
-        let done = left.is_empty() || is_exact;
-        let progressed = open.as_ref().is_some_and(|open| left.len() < open.len());
-        fruitless = if progressed { 0 } else { fruitless + 1 };
-        open = Some(left);
+        let done = still_unmatched.is_empty() || is_exact;
+        let progressed = unmatched.as_ref().is_some_and(|unmatched| still_unmatched.len() < unmatched.len());
+        idle_rounds = if progressed { 0 } else { idle_rounds + 1 };
+        unmatched = Some(still_unmatched);
         if done {
             break;
         }
     }
-    Ok(Compared {
+    Ok(TableComparison {
         rows,
-        differing: open.map_or(0, |open| open.len()),
+        differing: unmatched.map_or(0, |unmatched| unmatched.len()),
     })
 }
 
 /// Builds the query that computes the buckets. It uses the primary key if there is one, so that an updated row stays in
 /// its bucket.
-async fn question(session: &Session, table: &str) -> Result<String, String> {
+async fn checksum_query(session: &Session, table: &str) -> Result<String, String> {
     let literal = agent_postgres::sql_literal(table);
     let key = format!(
         "SELECT string_agg(format('t.%I::text', a.attname), ', ' ORDER BY a.attnum) FROM pg_index i \
          JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey) \
          WHERE i.indrelid = {literal}::regclass AND i.indisprimary"
     );
-    let rows = asked(session, &key).await?;
+    let rows = query_without_timeout(session, &key).await?;
     let key = rows.into_iter().next().and_then(|row| row.into_iter().next()?);
-    let key = key.map_or_else(|| ROW.to_owned(), |key| format!("concat_ws('/', {key})"));
+    let key = key.map_or_else(|| ROW_TEXT.to_owned(), |key| format!("concat_ws('/', {key})"));
     Ok(format!(
-        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({ROW}), 1, 15))::bit(60)::bigint::numeric) \
+        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({ROW_TEXT}), 1, 15))::bit(60)::bigint::numeric) \
          FROM ONLY {table} t GROUP BY 1"
     ))
 }

@@ -7,9 +7,9 @@
 //! So a subscription is synchronous while it keeps up, and asynchronous while it does not. A [`Baseline`] in the
 //! subscriber's database records the mode and the timeline on which the subscriber was last known to be complete.
 
-use super::link::{self, Link, NAME, text};
+use super::replication::{self, ReplicationLink, UPGRADE_OBJECT_NAME, query_text};
 use super::primary::Primary;
-use super::turnover::{Mark, pass_a_mark};
+use super::cutover_database::{MarkerKind, wait_for_marker};
 use super::wal_marker;
 use agent_core::cluster::{Cause, EpochRecord};
 use agent_core::time::WallTime;
@@ -18,14 +18,14 @@ use proto::control as wire;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-const DOING: &str = "check the continuity of replication";
+const ACTION: &str = "check the continuity of replication";
 /// A subscription with more lag than this becomes asynchronous.
 const MAX_SYNCHRONOUS_LAG: Duration = Duration::from_secs(2);
 
 /// How a subscription commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Commits {
+pub(super) enum CommitMode {
     Synchronous,
     Asynchronous,
 }
@@ -34,7 +34,7 @@ pub(super) enum Commits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Baseline {
     timeline: u32,
-    commits: Commits,
+    commits: CommitMode,
 }
 
 /// One entry of a cluster's history.
@@ -85,7 +85,7 @@ impl Baseline {
         promotions[start..].windows(2).all(|pair| {
             let (before, after) = (&pair[0], &pair[1]);
             !after.lossy
-                && (self.commits == Commits::Synchronous
+                && (self.commits == CommitMode::Synchronous
                     || after.clean_switchover
                     || after.node == before.node)
         })
@@ -97,14 +97,14 @@ impl Baseline {
         let at_start = promotions.iter().rfind(|it| it.at < subscriber.upgrade_started);
         Some(Baseline {
             timeline: at_start.or(promotions.first())?.timeline,
-            commits: Commits::Asynchronous,
+            commits: CommitMode::Asynchronous,
         })
     }
 
     async fn read(session: &Session) -> Result<Option<Baseline>, String> {
-        let comment = text(
+        let comment = query_text(
             session,
-            DOING,
+            ACTION,
             "SELECT obj_description('pgctl_upgrade.mark'::regclass, 'pg_class')",
         )
         .await?;
@@ -119,9 +119,9 @@ pub(super) fn lost_commits_since(publisher: &Primary, since: WallTime) -> bool {
 }
 
 async fn timeline(session: &Session) -> Result<u32, String> {
-    let hex = text(
+    let hex = query_text(
         session,
-        DOING,
+        ACTION,
         "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)",
     )
     .await?;
@@ -130,7 +130,7 @@ async fn timeline(session: &Session) -> Result<u32, String> {
 }
 
 /// Records that the server of `session` is complete now, and how its subscription commits from now on.
-pub(super) async fn record_baseline(session: &Session, commits: Commits) -> Result<(), String> {
+pub(super) async fn record_baseline(session: &Session, commits: CommitMode) -> Result<(), String> {
     let baseline = Baseline {
         timeline: timeline(session).await?,
         commits,
@@ -144,9 +144,9 @@ pub(super) async fn record_baseline(session: &Session, commits: Commits) -> Resu
         "TABLE"
     };
     let json = serde_json::to_string(&baseline).map_err(|error| error.to_string())?;
-    text(
+    query_text(
         session,
-        DOING,
+        ACTION,
         &format!("COMMENT ON {kind} pgctl_upgrade.mark IS {}", sql_literal(&json)),
     )
     .await
@@ -155,7 +155,7 @@ pub(super) async fn record_baseline(session: &Session, commits: Commits) -> Resu
 
 /// How the subscription commits, or `None` if it may have missed changes. A failover ends `session`, so the answer holds
 /// for as long as the session works.
-pub(super) async fn verify(subscriber: &Primary, session: &Session) -> Result<Option<Commits>, String> {
+pub(super) async fn verify(subscriber: &Primary, session: &Session) -> Result<Option<CommitMode>, String> {
     if subscriber.promotions.last().map(|it| it.timeline) != Some(timeline(session).await?) {
         return Err("the subscribing cluster is changing its primary".to_owned());
     }
@@ -165,18 +165,18 @@ pub(super) async fn verify(subscriber: &Primary, session: &Session) -> Result<Op
     else {
         return Ok(None);
     };
-    if link::subscription(session, "subsynccommit")
+    if replication::subscription_column(session, "subsynccommit")
         .await?
         .is_some_and(|mode| mode != "on")
     {
-        baseline.commits = Commits::Asynchronous;
+        baseline.commits = CommitMode::Asynchronous;
     }
     Ok(baseline.holds(&subscriber.promotions).then_some(baseline.commits))
 }
 
 /// Lets a verified subscription run at full speed. The baseline changes first, with a synchronous commit.
 pub(super) async fn make_asynchronous(session: &Session) -> Result<(), String> {
-    record_baseline(session, Commits::Asynchronous).await?;
+    record_baseline(session, CommitMode::Asynchronous).await?;
     set_synchronous_commit(session, "off").await
 }
 
@@ -184,29 +184,29 @@ pub(super) async fn make_asynchronous(session: &Session) -> Result<(), String> {
 /// the mode in which their transaction began, and could commit asynchronously long after a marker has passed.
 pub(super) async fn commit_options(subscriber: &Session, mode: &str) -> Result<String, String> {
     let sql = "SELECT 1 WHERE current_setting('server_version_num')::int >= 180000";
-    let streaming = text(subscriber, DOING, sql)
+    let streaming = query_text(subscriber, ACTION, sql)
         .await?
         .map_or("", |_| ", streaming = off");
     Ok(format!("synchronous_commit = {mode}{streaming}"))
 }
 
 async fn set_synchronous_commit(session: &Session, mode: &str) -> Result<(), String> {
-    if link::subscription(session, "subsynccommit")
+    if replication::subscription_column(session, "subsynccommit")
         .await?
-        .is_some_and(|now| now != mode)
+        .is_some_and(|current| current != mode)
     {
         let options = commit_options(session, mode).await?;
-        text(
+        query_text(
             session,
-            DOING,
-            &format!("ALTER SUBSCRIPTION {NAME} SET ({options})"),
+            ACTION,
+            &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} SET ({options})"),
         )
         .await?;
     }
     Ok(())
 }
 
-impl Link<'_> {
+impl ReplicationLink<'_> {
     /// Makes the subscription synchronous if it keeps up, and asynchronous if it does not. Returns whether it keeps up.
     pub async fn adapt_commits(&self) -> Result<bool, String> {
         let name = &self.database.name;
@@ -214,8 +214,8 @@ impl Link<'_> {
         let Some(commits) = verify(self.to, &to).await? else {
             return Ok(false);
         };
-        let keeps_up = || pass_a_mark(&from, &to, self.database, Mark::Turnover, MAX_SYNCHRONOUS_LAG);
-        if commits == Commits::Asynchronous {
+        let keeps_up = || wait_for_marker(&from, &to, self.database, MarkerKind::Cutover, MAX_SYNCHRONOUS_LAG);
+        if commits == CommitMode::Asynchronous {
             make_asynchronous(&to).await?;
             if keeps_up().await.is_err() {
                 return Ok(false);
@@ -224,10 +224,10 @@ impl Link<'_> {
         }
         // The mark also proves that the apply worker has finished its last asynchronous transaction.
         if keeps_up().await.is_ok() {
-            return record_baseline(&to, Commits::Synchronous).await.map(|()| true);
+            return record_baseline(&to, CommitMode::Synchronous).await.map(|()| true);
         }
         // Fail if the publisher is down, because that is no evidence of a slow subscriber.
-        text(&from, DOING, "SELECT 1").await?;
+        query_text(&from, ACTION, "SELECT 1").await?;
         make_asynchronous(&to).await.map(|()| false)
     }
 }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_synchronous_subscription_survives_a_failover_and_none_survives_a_loss() {
+    fn continuity_depends_on_commit_mode_and_promotions() {
         let failover = promotion(9, "n2");
         for (later, expected) in [
             (vec![], [true, true]),
@@ -268,7 +268,7 @@ mod tests {
             ),
         ] {
             let history = [vec![promotion(1, "n3"), promotion(5, "n1")], later].concat();
-            let holds = [Commits::Synchronous, Commits::Asynchronous]
+            let holds = [CommitMode::Synchronous, CommitMode::Asynchronous]
                 .map(|commits| Baseline { timeline: 5, commits }.holds(&history));
             assert_eq!(holds, expected, "{history:?}");
         }
@@ -278,7 +278,7 @@ mod tests {
     fn a_baseline_older_than_the_history_proves_nothing() {
         let baseline = Baseline {
             timeline: 5,
-            commits: Commits::Synchronous,
+            commits: CommitMode::Synchronous,
         };
         assert!(!baseline.holds(&[promotion(9, "n1")]));
     }

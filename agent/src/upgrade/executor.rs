@@ -1,76 +1,76 @@
 //! The steps of an upgrade by logical replication, on the old cluster's primary.
 
-use super::health::Replication;
-use super::link::{self, Begins, Link};
-use super::primary::{Primary, asked, connect, new_cluster};
-use super::schema::{self, Database, Programs};
-use super::service::tell_new_side;
-use super::{Upgrades, programs_of, room, takedown, turnover, unvalidated};
+use super::health::ReplicationStatus;
+use super::replication::{self, SubscriptionStart, ReplicationLink};
+use super::primary::{Primary, query_without_timeout, connect, fetch_new_cluster};
+use super::schema::{self, Database, ClientPrograms};
+use super::service::set_new_cluster_admission;
+use super::{Upgrades, find_bin_dir, disk_space, cleanup, cutover_database, not_valid_constraints};
 use agent_core::cluster::{
-    ClusterState, ProcedureKind, StepError, Upgrade, UpgradeAct, UpgradeHealth, UpgradeOrder, UpgradePhase,
+    ClusterState, ProcedureKind, StepError, Upgrade, UpgradeCommand, UpgradeHealth, UpgradeRequest, UpgradePhase,
     WorkUnit,
 };
 use agent_core::ids::Epoch;
 use agent_core::redact;
 use agent_ports::{ProposeError, SchemaServer, SqlRole};
-use agent_postgres::{Instance, role_for_upgrades};
+use agent_postgres::{Instance, upgrade_role_sql};
 
 /// The error for a lost slot after a file copy. The rows could be copied again, but that is what this method was chosen
 /// to avoid.
-pub(super) const LOST_ITS_SLOT: &str = "the old cluster changed its primary, and later writes are missing on the new cluster; \
+pub(super) const SLOT_LOST_MESSAGE: &str = "the old cluster changed its primary, and later writes are missing on the new cluster; \
     run `pgctl upgrade abort` and start again";
 
 /// The context of one step: the local node, and the state that the step is based on.
-pub(super) struct Job<'a> {
-    pub room: &'a Upgrades,
+pub(super) struct UpgradeExecutor<'a> {
+    pub upgrades: &'a Upgrades,
     pub server: &'a Instance,
     pub state: &'a ClusterState,
     pub upgrade: &'a Upgrade,
     pub epoch: Epoch,
 }
 
-impl Job<'_> {
+impl UpgradeExecutor<'_> {
     /// Records the upgrade's status message for operators, unless it is unchanged. `order_dropped` also discards the
     /// pending request.
-    pub(super) async fn note(&self, text: &str, order_dropped: bool, pause_ms: Option<u64>) {
+    pub(super) async fn set_status(&self, text: &str, order_dropped: bool, pause_ms: Option<u64>) {
         let text = redact::status_message(text);
-        let known = self.upgrade.note.as_deref().unwrap_or_default();
-        if known == text && !order_dropped && pause_ms.is_none() {
+        let current_status = self.upgrade.note.as_deref().unwrap_or_default();
+        if current_status == text && !order_dropped && pause_ms.is_none() {
             return;
         }
-        let act = UpgradeAct::Note {
+        let command = UpgradeCommand::Note {
             id: self.upgrade.id.clone(),
             text: text.clone(),
             order_dropped,
             pause_ms,
         };
-        if let Err(error) = self.room.propose(None, act).await {
+        if let Err(error) = self.upgrades.propose(None, command).await {
             tracing::info!(%error, text, "could not record the upgrade's status message");
         }
     }
 
-    pub(super) async fn reach(&self, phase: UpgradePhase) -> Result<(), String> {
-        self.reach_from(self.state.clients.turn, phase)
+    pub(super) async fn advance_to(&self, phase: UpgradePhase) -> Result<(), String> {
+        self.advance_from_turn(self.state.clients.turn, phase)
             .await
             .map_err(|error| error.to_string())
     }
 
-    pub(super) async fn reach_from(&self, turn: u64, phase: UpgradePhase) -> Result<(), ProposeError> {
-        let act = UpgradeAct::Reach {
+    pub(super) async fn advance_from_turn(&self, turn: u64, phase: UpgradePhase) -> Result<(), ProposeError> {
+        let command = UpgradeCommand::Reach {
             id: self.upgrade.id.clone(),
             epoch: self.epoch,
             turn,
             phase,
         };
-        self.room.propose(None, act).await
+        self.upgrades.propose(None, command).await
     }
 
-    pub(super) fn old(&self) -> Result<Primary, String> {
-        Primary::old(self.state, self.upgrade)
+    pub(super) fn old_primary(&self) -> Result<Primary, String> {
+        Primary::of_old_cluster(self.state, self.upgrade)
     }
 
-    pub(super) async fn new_side(&self) -> Result<Primary, String> {
-        Primary::new(self.room, self.state, self.upgrade).await
+    pub(super) async fn new_primary(&self) -> Result<Primary, String> {
+        Primary::of_new_cluster(self.upgrades, self.state, self.upgrade).await
     }
 
     pub(super) async fn databases(&self, old: &Primary) -> Result<Vec<Database>, String> {
@@ -78,57 +78,57 @@ impl Job<'_> {
     }
 
     pub(super) async fn build(&self) -> Result<(), StepError> {
-        let session = self.own_session().await?;
-        let sql = role_for_upgrades(self.upgrade.password.expose());
+        let session = self.local_session().await?;
+        let sql = upgrade_role_sql(self.upgrade.password.expose());
         session.rows(&sql).await.map_err(|error| error.message)?;
         if self.upgrade.copies_files {
-            self.bring_a_copy().await?;
+            self.provide_file_copy().await?;
         }
-        let new = self.new_side().await?;
+        let new = self.new_primary().await?;
         new.open("postgres").await?;
-        Ok(self.reach(UpgradePhase::Copying).await?)
+        Ok(self.advance_to(UpgradePhase::Copying).await?)
     }
 
-    pub(super) async fn own_session(&self) -> Result<Box<dyn agent_ports::SqlSession>, String> {
+    pub(super) async fn local_session(&self) -> Result<Box<dyn agent_ports::SqlSession>, String> {
         let session = self.server.open("postgres", SqlRole::Agent, &[]).await;
         session.map_err(|error| error.message)
     }
 
     pub(super) async fn copy(&self) -> Result<(), StepError> {
-        let (old, new) = (self.old()?, self.new_side().await?);
-        let system_id = new_cluster(self.room, self.state, self.upgrade).await?.system_id;
-        let folder = programs_of(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?;
-        let programs = Programs {
+        let (old, new) = (self.old_primary()?, self.new_primary().await?);
+        let system_id = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?.system_id;
+        let bin_dir = find_bin_dir(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?;
+        let programs = ClientPrograms {
             server: self.server,
-            folder: &folder,
+            bin_dir: &bin_dir,
         };
         let databases = self.databases(&old).await?;
         if self.upgrade.copies_files {
-            self.subscribe_after_the_copy(&old, &new, &databases).await?;
-            return self.see_how_much_is_copied(&old, &new, &databases).await;
+            self.subscribe_after_file_copy(&old, &new, &databases).await?;
+            return self.check_copy_progress(&old, &new, &databases).await;
         }
         for database in &databases {
             let session = old.open(&database.name).await?;
             schema::prepare(&session, &system_id, self.upgrade.to, self.state.level).await?;
-            programs.carry_schema(&old, &new, database).await?;
-            link::publish(&session).await?;
-            link::publish(&new.open(&database.name).await?).await?;
-            let link = Link {
+            programs.copy_schema(&old, &new, database).await?;
+            replication::publish(&session).await?;
+            replication::publish(&new.open(&database.name).await?).await?;
+            let link = ReplicationLink {
                 from: &old,
                 to: &new,
                 database,
             };
-            link.subscribe(Begins::WithACopy).await?;
+            link.subscribe(SubscriptionStart::CopyRows).await?;
             if let Some(gap) = link.gap().await? {
                 tracing::warn!("copying the database again: {gap}");
                 link.unsubscribe().await?;
-                link.subscribe(Begins::WithACopy).await?;
+                link.subscribe(SubscriptionStart::CopyRows).await?;
             }
         }
-        self.see_how_much_is_copied(&old, &new, &databases).await
+        self.check_copy_progress(&old, &new, &databases).await
     }
 
-    async fn see_how_much_is_copied(
+    async fn check_copy_progress(
         &self,
         old: &Primary,
         new: &Primary,
@@ -136,51 +136,51 @@ impl Job<'_> {
     ) -> Result<(), StepError> {
         let (mut tables, mut ready, mut errors) = (0, 0, 0);
         for database in databases {
-            let link = Link {
+            let link = ReplicationLink {
                 from: old,
                 to: new,
                 database,
             };
-            let copied = link.copied().await?;
+            let copied = link.copy_progress().await?;
             tables += copied.tables;
             ready += copied.ready;
             errors += copied.errors;
         }
-        self.room
+        self.upgrades
             .meters
             .update(ProcedureKind::Upgrade, WorkUnit::Tables, ready, Some(tables));
         if ready < tables {
-            let seen = if errors > 0 {
-                Replication::CopyHadErrors
+            let replication = if errors > 0 {
+                ReplicationStatus::CopyHadErrors
             } else {
-                Replication::Advances
+                ReplicationStatus::Current
             };
-            self.report_health((old, new), seen, false).await?;
-            self.note(&format!("{ready} of {tables} tables are copied"), false, None)
+            self.report_health((old, new), replication, false).await?;
+            self.set_status(&format!("{ready} of {tables} tables are copied"), false, None)
                 .await;
             return Ok(());
         }
         for database in databases {
             let session = new.open(&database.name).await?;
-            unvalidated::restore(&old.open(&database.name).await?, &session).await?;
-            asked(&session, "ANALYZE").await?;
+            not_valid_constraints::restore(&old.open(&database.name).await?, &session).await?;
+            query_without_timeout(&session, "ANALYZE").await?;
         }
         adapt_commits(old, new, databases).await?;
-        Ok(self.reach(UpgradePhase::Following).await?)
+        Ok(self.advance_to(UpgradePhase::Following).await?)
     }
 
     /// Monitors replication after the initial copy. Returns to copying if the new cluster has missed changes.
     pub(super) async fn follow(&self) -> Result<(), StepError> {
-        let (old, new) = (self.old()?, self.new_side().await?);
+        let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
         // After a rollback, the slots can survive such a failover. Without them, every database is copied again.
         if super::continuity::lost_commits_since(&old, self.upgrade.phase_since) {
             for database in &databases {
-                link::drop_slot(&old.open(&database.name).await?, database).await?;
+                replication::drop_slot(&old.open(&database.name).await?, database).await?;
             }
         }
         for database in &databases {
-            let link = Link {
+            let link = ReplicationLink {
                 from: &old,
                 to: &new,
                 database,
@@ -191,40 +191,40 @@ impl Job<'_> {
                         "{gap}; run `pgctl upgrade abort` and start again"
                     )));
                 }
-                return Ok(self.reach(UpgradePhase::Copying).await?);
+                return Ok(self.advance_to(UpgradePhase::Copying).await?);
             }
         }
         // Repair what a reverted cutover or an interrupted rollback may have left.
-        turnover::reverse(&old, &new, &databases).await?;
-        let seen = adapt_commits(&old, &new, &databases).await?;
-        self.report_health((&old, &new), seen, false).await
+        cutover_database::reverse_replication(&old, &new, &databases).await?;
+        let replication = adapt_commits(&old, &new, &databases).await?;
+        self.report_health((&old, &new), replication, false).await
     }
 
-    fn out_of_room(&self) -> Option<String> {
-        room::scarce(self.state, &(self.room.reports)())
+    fn disk_space_problem(&self) -> Option<String> {
+        disk_space::find_low_volume(self.state, &(self.upgrades.reports)())
     }
 
     /// Pauses before a disk fills up, or after a permanent error.
-    pub(super) async fn pause_by_itself(&self) -> Result<(), String> {
-        let pause = UpgradeAct::Order {
-            order: UpgradeOrder::Pause,
+    pub(super) async fn pause_automatically(&self) -> Result<(), String> {
+        let pause = UpgradeCommand::Order {
+            order: UpgradeRequest::Pause,
         };
-        let paused = self.room.propose(None, pause).await;
+        let paused = self.upgrades.propose(None, pause).await;
         paused.map_err(|error| error.to_string())
     }
 
     /// Keeps the subscriptions disabled while the upgrade is paused. The old cluster retains the WAL meanwhile.
-    pub(super) async fn hold(&self) -> Result<(), String> {
-        let (old, new) = (self.old()?, self.new_side().await?);
+    pub(super) async fn stay_paused(&self) -> Result<(), String> {
+        let (old, new) = (self.old_primary()?, self.new_primary().await?);
         for database in &self.databases(&old).await? {
-            link::pause(&new.open(&database.name).await?).await?;
+            replication::pause(&new.open(&database.name).await?).await?;
         }
         let error = self
             .upgrade
             .health
             .as_ref()
             .and_then(|health| health.error.as_ref());
-        let text = match (self.out_of_room(), error) {
+        let text = match (self.disk_space_problem(), error) {
             (None, Some(error)) => format!(
                 "paused while {error}; fix the cause and run `pgctl upgrade resume`, or run `pgctl upgrade abort`"
             ),
@@ -235,17 +235,17 @@ impl Job<'_> {
                 "paused: the old cluster retains WAL until you run `pgctl upgrade resume`".to_owned()
             }
         };
-        self.note(&text, false, None).await;
+        self.set_status(&text, false, None).await;
         Ok(())
     }
 
-    pub(super) fn has_no_rollout(&self) -> Result<(), String> {
+    pub(super) fn require_no_rollout(&self) -> Result<(), String> {
         let busy = self
             .state
             .rollouts
             .current
             .as_ref()
-            .filter(|rollout| !rollout.phase.ended());
+            .filter(|rollout| !rollout.phase.has_ended());
         if let Some(rollout) = busy {
             return Err(format!(
                 "rollout \"{}\" has not finished; see `pgctl ddl status`",
@@ -255,25 +255,25 @@ impl Job<'_> {
         Ok(())
     }
 
-    pub(super) async fn switched(&self, ordered: Option<UpgradeOrder>) -> Result<(), StepError> {
-        let (old, new) = (self.old()?, self.new_side().await?);
-        let line = connect(self.room, &new.agent).await?;
-        tell_new_side(&line, &new, self.upgrade.new_side()).await?;
+    pub(super) async fn run_switched(&self, request: Option<UpgradeRequest>) -> Result<(), StepError> {
+        let (old, new) = (self.old_primary()?, self.new_primary().await?);
+        let channel = connect(self.upgrades, &new.agent).await?;
+        set_new_cluster_admission(&channel, &new, self.upgrade.new_cluster_admission()).await?;
         self.release_poolers(self.upgrade);
         let databases = self.databases(&old).await?;
-        turnover::reverse(&new, &old, &databases).await?;
+        cutover_database::reverse_replication(&new, &old, &databases).await?;
         let diverged = super::continuity::lost_commits_since(&new, self.upgrade.phase_since);
         for database in &databases {
-            let link = Link {
+            let link = ReplicationLink {
                 from: &new,
                 to: &old,
                 database,
             };
-            if ordered != Some(UpgradeOrder::Finish)
+            if request != Some(UpgradeRequest::Finish)
                 && let Some(gap) = link
                     .gap()
                     .await?
-                    .or_else(|| diverged.then(|| link::Gap::PublisherLostCommits(database.name.clone())))
+                    .or_else(|| diverged.then(|| replication::Gap::PublisherLostCommits(database.name.clone())))
             {
                 let why = format!("rollback is no longer possible: {gap}; run `pgctl upgrade finish`");
                 let health = UpgradeHealth {
@@ -282,95 +282,95 @@ impl Job<'_> {
                     can_roll_back: Some(false),
                 };
                 self.record_health(health).await;
-                if ordered.is_some() {
-                    self.note(&why, true, None).await;
+                if request.is_some() {
+                    self.set_status(&why, true, None).await;
                     return Ok(());
                 }
                 return Err(StepError::needs_operator(why));
             }
         }
-        match ordered {
-            Some(UpgradeOrder::Rollback) => Ok(self.roll_back().await?),
-            Some(UpgradeOrder::Finish) if self.back_up_before_finish().await => {
+        match request {
+            Some(UpgradeRequest::Rollback) => Ok(self.roll_back().await?),
+            Some(UpgradeRequest::Finish) if self.back_up_before_finish().await => {
                 self.confirm_inheritance(&new.agent).await?;
-                Ok(self.reach(UpgradePhase::Finishing).await?)
+                Ok(self.advance_to(UpgradePhase::Finishing).await?)
             }
-            Some(UpgradeOrder::Finish) => Ok(()),
+            Some(UpgradeRequest::Finish) => Ok(()),
             _ => {
-                let seen = adapt_commits(&new, &old, &databases).await?;
-                self.report_health((&new, &old), seen, true).await
+                let replication = adapt_commits(&new, &old, &databases).await?;
+                self.report_health((&new, &old), replication, true).await
             }
         }
     }
 
-    pub(super) async fn give_up(&self) -> Result<(), String> {
+    pub(super) async fn abort(&self) -> Result<(), String> {
         if self.upgrade.copies_files {
             self.server
-                .end_copying()
+                .drop_copy_slot()
                 .await
                 .map_err(|error| error.to_string())?;
         }
-        let session = self.own_session().await?;
-        if takedown::is_there(session.as_ref()).await? {
-            let old = self.old()?;
+        let session = self.local_session().await?;
+        if cleanup::role_exists(session.as_ref()).await? {
+            let old = self.old_primary()?;
             let databases = self.databases(&old).await?;
-            takedown::objects(&old, &databases).await?;
-            takedown::role(session.as_ref()).await?;
+            cleanup::drop_objects(&old, &databases).await?;
+            cleanup::drop_role(session.as_ref()).await?;
         }
-        let act = UpgradeAct::Gone {
+        let command = UpgradeCommand::Gone {
             id: self.upgrade.id.clone(),
             epoch: self.epoch,
         };
-        self.room
-            .propose(None, act)
+        self.upgrades
+            .propose(None, command)
             .await
             .map_err(|error| error.to_string())
     }
 
     pub(super) async fn finish(&self) -> Result<(), String> {
-        let session = self.own_session().await?;
+        let session = self.local_session().await?;
         let mut remarks = Vec::new();
-        if takedown::is_there(session.as_ref()).await? {
-            let (old, new) = (self.old()?, self.new_side().await?);
+        if cleanup::role_exists(session.as_ref()).await? {
+            let (old, new) = (self.old_primary()?, self.new_primary().await?);
             let databases = self.databases(&old).await?;
-            takedown::objects(&old, &databases).await?;
+            cleanup::drop_objects(&old, &databases).await?;
             if self.upgrade.copies_files {
-                let left = schema::update_extensions(&new, &databases).await?;
-                remarks.extend(left.iter().map(|why| format!("could not update extension {why}")));
+                let failures = schema::update_extensions(&new, &databases).await?;
+                remarks.extend(failures.iter().map(|why| format!("could not update extension {why}")));
             }
-            takedown::objects(&new, &databases).await?;
-            takedown::role(session.as_ref()).await?;
+            cleanup::drop_objects(&new, &databases).await?;
+            cleanup::drop_role(session.as_ref()).await?;
         }
-        self.reach_finished(remarks).await
+        self.mark_finished(remarks).await
     }
 
     /// Hands the old version's backups over to the new cluster's retention, and ends the upgrade.
-    pub(super) async fn reach_finished(&self, mut remarks: Vec<String>) -> Result<(), String> {
+    pub(super) async fn mark_finished(&self, mut remarks: Vec<String>) -> Result<(), String> {
         if let Err(why) = self.record_succession().await {
             remarks.push(format!(
                 "scheduled retention will not expire the old version's backups: {why}"
             ));
         }
-        self.reach(UpgradePhase::Finished).await?;
+        self.advance_to(UpgradePhase::Finished).await?;
         if !remarks.is_empty() {
-            self.note(&remarks.join("; "), false, None).await;
+            self.set_status(&remarks.join("; "), false, None).await;
         }
         Ok(())
     }
 }
 
 /// Chooses the commit mode of each subscription: see [`super::continuity`].
-async fn adapt_commits(from: &Primary, to: &Primary, databases: &[Database]) -> Result<Replication, String> {
-    let mut seen = Replication::Advances;
+async fn adapt_commits(from: &Primary, to: &Primary, databases: &[Database]) -> Result<ReplicationStatus, String> {
+    let mut replication = ReplicationStatus::Current;
     // Each database takes a connection on both primaries.
     for batch in databases.chunks(4) {
-        let adapt = |database| async move { Link { from, to, database }.adapt_commits().await };
+        let adapt = |database| async move { ReplicationLink { from, to, database }.adapt_commits().await };
         if futures::future::try_join_all(batch.iter().map(adapt))
             .await?
             .contains(&false)
         {
-            seen = Replication::Lags;
+            replication = ReplicationStatus::Lagging;
         }
     }
-    Ok(seen)
+    Ok(replication)
 }

@@ -7,15 +7,15 @@
 //! Invariant: a cluster that never received an extension's rows is never their source, because the other cluster may
 //! have the only copy.
 
-use super::link::text;
-use super::primary::asked;
-use super::schema::OWN_SCHEMA;
+use super::replication::query_text;
+use super::primary::query_without_timeout;
+use super::schema::UPGRADE_SCHEMA;
 use agent_postgres::{Session, quote_name, sql_literal};
 use std::collections::BTreeMap;
 
-const DOING: &str = "read extension tables";
+const ACTION: &str = "read extension tables";
 /// The row limit per table. It is low because clients are paused during the copy.
-const MOST: u32 = 10_000;
+const MAX_ROWS: u32 = 10_000;
 
 struct Table {
     name: String,
@@ -27,70 +27,70 @@ struct Table {
 
 /// The tables of one extension that are copied.
 #[derive(Default)]
-struct Carried {
+struct ExtensionTables {
     /// In creation order.
     tables: Vec<Table>,
     /// A table of the application has a foreign key to one of them.
     is_referenced: bool,
     /// The statements that were last applied to the target. Usually nothing has changed by the time clients are paused.
-    done: String,
+    last_applied: String,
 }
 
 /// The extension tables of one database.
 #[derive(Default)]
 pub(super) struct ExtensionRows {
-    carried: BTreeMap<String, Carried>,
+    by_extension: BTreeMap<String, ExtensionTables>,
     /// The tables and extensions that are not copied, each with the reason.
-    pub left: Vec<String>,
+    pub skipped: Vec<String>,
 }
 
 impl ExtensionRows {
     /// Finds the tables and copies them once, so that any rejection happens before clients are paused.
     pub async fn prepare(from: &Session, to: &Session) -> Result<ExtensionRows, String> {
         let mut found = ExtensionRows::default();
-        for row in asked(from, &tables()).await? {
+        for row in query_without_timeout(from, &config_tables_query()).await? {
             let [Some(extension), Some(name), Some(condition)] = row.as_slice() else {
                 continue;
             };
-            let (own, theirs) = (columns(from, name).await?, columns(to, name).await?);
-            let common: Vec<String> = own
+            let (source_columns, target_columns) = (columns(from, name).await?, columns(to, name).await?);
+            let common: Vec<String> = source_columns
                 .iter()
-                .filter(|column| theirs.contains(column))
+                .filter(|column| target_columns.contains(column))
                 .map(|column| quote_name(column))
                 .collect();
-            let many = format!("SELECT 1 FROM {name} {condition} OFFSET {MOST} LIMIT 1");
+            let over_limit_sql = format!("SELECT 1 FROM {name} {condition} OFFSET {MAX_ROWS} LIMIT 1");
             if common.is_empty() {
                 found
-                    .left
+                    .skipped
                     .push(format!("{name} (the other version has no such table)"));
-            } else if text(from, DOING, &many).await?.is_some() {
-                found.left.push(format!("{name} (more than {MOST} rows)"));
+            } else if query_text(from, ACTION, &over_limit_sql).await?.is_some() {
+                found.skipped.push(format!("{name} (more than {MAX_ROWS} rows)"));
             } else {
-                let carried = found.carried.entry(extension.clone()).or_default();
-                carried.is_referenced |= is_referenced(to, name).await?;
-                carried.tables.push(Table {
+                let extension_tables = found.by_extension.entry(extension.clone()).or_default();
+                extension_tables.is_referenced |= is_referenced(to, name).await?;
+                extension_tables.tables.push(Table {
                     name: name.clone(),
                     condition: condition.clone(),
                     columns: common.join(", "),
                 });
             }
         }
-        let mut refused = Vec::new();
-        for (extension, carried) in &mut found.carried {
+        let mut rejected = Vec::new();
+        for (extension, extension_tables) in &mut found.by_extension {
             let written = async {
-                carried.done = carried.statements(from).await?;
-                asked(to, &carried.done).await?;
-                note_given(extension, to).await
+                extension_tables.last_applied = extension_tables.statements(from).await?;
+                query_without_timeout(to, &extension_tables.last_applied).await?;
+                record_received(extension, to).await
             };
             if let Err(why) = written.await {
-                refused.push((extension.clone(), why));
+                rejected.push((extension.clone(), why));
             }
         }
-        for (extension, why) in refused {
-            found.carried.remove(&extension);
+        for (extension, why) in rejected {
+            found.by_extension.remove(&extension);
             // Drop the error's detail, which quotes the whole row.
             let why = why.split(';').next().unwrap_or_default();
-            found.left.push(format!(
+            found.skipped.push(format!(
                 "{extension} (the other version rejected the rows: {why})"
             ));
         }
@@ -98,18 +98,18 @@ impl ExtensionRows {
     }
 
     /// Makes the target's rows equal to the source's.
-    pub async fn carry(&self, from: &Session, to: &Session) -> Result<(), String> {
-        for carried in self.carried.values() {
-            let now = carried.statements(from).await?;
-            if now != carried.done {
-                asked(to, &now).await?;
+    pub async fn synchronize(&self, from: &Session, to: &Session) -> Result<(), String> {
+        for extension_tables in self.by_extension.values() {
+            let sql = extension_tables.statements(from).await?;
+            if sql != extension_tables.last_applied {
+                query_without_timeout(to, &sql).await?;
             }
         }
         Ok(())
     }
 }
 
-impl Carried {
+impl ExtensionTables {
     /// Builds the SQL that replaces the target's rows. Sent as one string, the statements run in a single transaction.
     async fn statements(&self, from: &Session) -> Result<String, String> {
         let mut sql = vec!["SET CONSTRAINTS ALL DEFERRED".to_owned()];
@@ -117,8 +117,8 @@ impl Carried {
             // The deletion would cascade to the application's rows. Otherwise the extension's triggers must fire.
             sql.push("SET LOCAL session_replication_role = replica".to_owned());
         }
-        let emptied = self.tables.iter().rev();
-        sql.extend(emptied.map(|table| format!("DELETE FROM {} {}", table.name, table.condition)));
+        let in_delete_order = self.tables.iter().rev();
+        sql.extend(in_delete_order.map(|table| format!("DELETE FROM {} {}", table.name, table.condition)));
         for Table {
             name,
             condition,
@@ -126,7 +126,7 @@ impl Carried {
         } in &self.tables
         {
             let read = format!("SELECT json_agg(t.*) FROM (SELECT {columns} FROM {name} {condition}) t");
-            if let Some(rows) = text(from, DOING, &read).await? {
+            if let Some(rows) = query_text(from, ACTION, &read).await? {
                 let rows = sql_literal(&rows);
                 sql.push(format!(
                     "INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE \
@@ -139,30 +139,30 @@ impl Carried {
 }
 
 /// Records that a cluster has received the rows of `extension`, and may be their source from now on.
-async fn note_given(extension: &str, side: &Session) -> Result<(), String> {
-    let given = text(side, DOING, &format!("SELECT {GIVEN}"))
+async fn record_received(extension: &str, session: &Session) -> Result<(), String> {
+    let received = query_text(session, ACTION, &format!("SELECT {RECEIVED_SQL}"))
         .await?
         .unwrap_or_default();
-    if given.split('\n').any(|known| known == extension) {
+    if received.split('\n').any(|known| known == extension) {
         return Ok(());
     }
-    let given = sql_literal(&format!("{given}\n{extension}"));
-    let note = format!("COMMENT ON SCHEMA {OWN_SCHEMA} IS {given}");
-    asked(side, &note).await.map(drop)
+    let received = sql_literal(&format!("{received}\n{extension}"));
+    let comment_sql = format!("COMMENT ON SCHEMA {UPGRADE_SCHEMA} IS {received}");
+    query_without_timeout(session, &comment_sql).await.map(drop)
 }
 
 /// An SQL expression for the extensions whose rows this cluster has received, one per line.
-const GIVEN: &str = "coalesce(obj_description(to_regnamespace('pgctl_upgrade'), 'pg_namespace'), '')";
+const RECEIVED_SQL: &str = "coalesce(obj_description(to_regnamespace('pgctl_upgrade'), 'pg_namespace'), '')";
 
 /// Returns the query for the tables to copy. The old cluster, recognized by its `other_side` table, has always had all
 /// rows.
-fn tables() -> String {
+fn config_tables_query() -> String {
     format!(
         "SELECT e.extname, format('%I.%I', n.nspname, c.relname), coalesce(kept.condition, '') \
          FROM pg_extension e CROSS JOIN LATERAL unnest(e.extconfig, e.extcondition) AS kept (id, condition) \
          JOIN pg_class c ON c.oid = kept.id JOIN pg_namespace n ON n.oid = c.relnamespace \
-         WHERE c.relkind = 'r' AND (to_regclass('{OWN_SCHEMA}.other_side') IS NOT NULL \
-         OR e.extname = ANY (string_to_array({GIVEN}, E'\\n'))) ORDER BY c.oid"
+         WHERE c.relkind = 'r' AND (to_regclass('{UPGRADE_SCHEMA}.other_side') IS NOT NULL \
+         OR e.extname = ANY (string_to_array({RECEIVED_SQL}, E'\\n'))) ORDER BY c.oid"
     )
 }
 
@@ -172,7 +172,7 @@ async fn is_referenced(session: &Session, table: &str) -> Result<bool, String> {
          AND NOT EXISTS (SELECT FROM pg_extension WHERE conrelid = ANY (extconfig) AND confrelid = ANY (extconfig)) LIMIT 1",
         sql_literal(table)
     );
-    Ok(text(session, DOING, &sql).await?.is_some())
+    Ok(query_text(session, ACTION, &sql).await?.is_some())
 }
 
 async fn columns(session: &Session, table: &str) -> Result<Vec<String>, String> {
@@ -181,7 +181,7 @@ async fn columns(session: &Session, table: &str) -> Result<Vec<String>, String> 
          AND attgenerated = '' ORDER BY attnum",
         sql_literal(table)
     );
-    let rows = asked(session, &sql).await?;
+    let rows = query_without_timeout(session, &sql).await?;
     Ok(rows
         .into_iter()
         .filter_map(|row| row.into_iter().next()?)

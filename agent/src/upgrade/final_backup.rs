@@ -1,27 +1,27 @@
 //! Backs up the new cluster and verifies the backup before `finish` makes a rollback impossible. Afterward, hands the old
 //! version's backups over to the new cluster's retention.
 
-use super::executor::Job;
-use super::primary::{connect, new_cluster};
-use agent_core::cluster::{NO_BACKUP, UpgradeOrder};
+use super::executor::UpgradeExecutor;
+use super::primary::{connect, fetch_new_cluster};
+use agent_core::cluster::{NO_BACKUP, UpgradeRequest};
 use proto::archive::CreateBackupRequest;
 use proto::archive::archive_client::ArchiveClient;
-use repository::{Line, Repository, RepositoryConfig, foreign_owner, readable_backups, supersede, verify};
+use repository::{IncarnationKey, Repository, RepositoryConfig, foreign_owner, readable_backups, supersede, verify};
 use std::time::Duration;
 
-const RECORD_WITHIN: Duration = Duration::from_secs(30);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Job<'_> {
+impl UpgradeExecutor<'_> {
     /// Returns whether the upgrade may finish. If not, the request was dropped with a reason, or replaced by another
     /// one.
     pub(super) async fn back_up_before_finish(&self) -> bool {
         if !self.upgrade.options.backs_up || self.upgrade.accepts(NO_BACKUP) {
             return true;
         }
-        let mut states = self.room.consensus.watch();
+        let mut states = self.upgrades.consensus.watch();
         let superseded = states.wait_for(|state| {
             let upgrade = state.upgrade.as_ref();
-            upgrade.is_none_or(|it| it.order != Some(UpgradeOrder::Finish) || it.accepts(NO_BACKUP))
+            upgrade.is_none_or(|it| it.order != Some(UpgradeRequest::Finish) || it.accepts(NO_BACKUP))
         });
         let why = tokio::select! {
             result = self.back_up() => match result {
@@ -33,23 +33,23 @@ impl Job<'_> {
         let text = format!(
             "could not back up the new cluster: {why}; to finish without a backup, add --accept {NO_BACKUP}"
         );
-        self.note(&text, true, None).await;
+        self.set_status(&text, true, None).await;
         false
     }
 
     /// Hands the old version's backups over to the new cluster's retention. They can expire from then on, so rollback
     /// must already be impossible.
     pub(super) async fn record_succession(&self) -> Result<(), String> {
-        let repositories = self.room.file.config.repositories.clone();
+        let repositories = self.upgrades.file.config.repositories.clone();
         let Some(system_id) = self.state.system_id.filter(|_| !repositories.is_empty()) else {
             return Ok(());
         };
-        let old = Line::new(&self.room.file.config.cluster.name, system_id);
-        let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
-        let new = Line::of_parts(&cluster.name, &cluster.system_id);
+        let old = IncarnationKey::new(&self.upgrades.file.config.cluster.name, system_id);
+        let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+        let new = IncarnationKey::from_parts(&cluster.name, &cluster.system_id);
         let now_ms = agent_ports::wall_time::stamp().0.cast_signed();
         let cluster_ids = [self.state.cluster_id.clone()];
-        let work = on_own_thread(async move {
+        let work = run_on_new_thread(async move {
             let mut result = Ok(());
             for config in &repositories {
                 let record = async {
@@ -64,30 +64,30 @@ impl Job<'_> {
             }
             result
         });
-        let recorded = tokio::time::timeout(RECORD_WITHIN, work).await;
+        let recorded = tokio::time::timeout(RECORD_TIMEOUT, work).await;
         recorded.map_err(|_| "a repository did not answer".to_owned())?
     }
 
     async fn back_up(&self) -> Result<(), String> {
-        let cluster = new_cluster(self.room, self.state, self.upgrade).await?;
+        let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
         let primary = cluster.members.iter().find(|member| member.holder);
         let primary = primary.ok_or("the new cluster has no primary")?;
-        let repositories = self.room.file.config.repositories.clone();
-        let line = Line::of_parts(&cluster.name, &cluster.system_id);
+        let repositories = self.upgrades.file.config.repositories.clone();
+        let incarnation = IncarnationKey::from_parts(&cluster.name, &cluster.system_id);
         // The same ID after a restart of this agent, so that the backup is not repeated.
         let id = format!("upgrade-{}", self.upgrade.phase_since.0);
-        if is_intact(repositories.clone(), line.clone(), id.clone())
+        if verify_backup(repositories.clone(), incarnation.clone(), id.clone())
             .await
             .is_ok()
         {
             return Ok(());
         }
-        self.note("taking a backup of the new cluster", false, None).await;
+        self.set_status("taking a backup of the new cluster", false, None).await;
         let request = CreateBackupRequest {
             id: id.clone(),
             ..CreateBackupRequest::default()
         };
-        let mut client = ArchiveClient::new(connect(self.room, &primary.peer).await?);
+        let mut client = ArchiveClient::new(connect(self.upgrades, &primary.peer).await?);
         let failed = |status: tonic::Status| status.message().to_owned();
         let mut stream = client.create_backup(request).await.map_err(failed)?.into_inner();
         while let Some(progress) = stream.message().await.map_err(failed)? {
@@ -95,23 +95,23 @@ impl Job<'_> {
                 return Err(progress.message);
             }
         }
-        self.note("verifying the backup of the new cluster", false, None)
+        self.set_status("verifying the backup of the new cluster", false, None)
             .await;
-        is_intact(repositories, line, id).await
+        verify_backup(repositories, incarnation, id).await
     }
 }
 
 /// Reads the backup and its WAL from every repository.
-async fn is_intact(repositories: Vec<RepositoryConfig>, line: Line, id: String) -> Result<(), String> {
+async fn verify_backup(repositories: Vec<RepositoryConfig>, incarnation: IncarnationKey, id: String) -> Result<(), String> {
     let work = async move {
         for config in &repositories {
             let failed = |error: repository::Error| error.to_string();
             let repository = Repository::open(config).await.map_err(failed)?;
-            let (backups, _) = readable_backups(&repository, &line).await.map_err(failed)?;
+            let (backups, _) = readable_backups(&repository, &incarnation).await.map_err(failed)?;
             let backup = backups.iter().find(|backup| backup.id.ends_with(&id));
             let backup =
                 backup.ok_or_else(|| format!("the backup is missing in repository \"{}\"", config.name))?;
-            let verified = verify(&repository, &line, None, Some(&backup.id), |_, _| {}).await;
+            let verified = verify(&repository, &incarnation, None, Some(&backup.id), |_, _| {}).await;
             if let Some(finding) = verified.map_err(failed)?.findings.first() {
                 return Err(format!(
                     "\"{}\" failed verification: {}",
@@ -121,11 +121,11 @@ async fn is_intact(repositories: Vec<RepositoryConfig>, line: Line, id: String) 
         }
         Ok(())
     };
-    on_own_thread(work).await
+    run_on_new_thread(work).await
 }
 
 /// Runs `work` on a thread that the lease does not depend on.
-async fn on_own_thread(
+async fn run_on_new_thread(
     work: impl Future<Output = Result<(), String>> + Send + 'static,
 ) -> Result<(), String> {
     let (mut sender, receiver) = tokio::sync::oneshot::channel();

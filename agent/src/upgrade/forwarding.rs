@@ -3,16 +3,16 @@
 //! The old agent derives the redirects from the state that decides which cluster serves. A new agent that outlives it keeps
 //! them. The old servers still need each other, so a third port bypasses the redirect. See `docs/safety.md`, "Port forwarding".
 
-use super::executor::Job;
-use super::gate::Difference;
-use super::link::{NAME, subscription};
+use super::executor::UpgradeExecutor;
+use super::reconcile::Difference;
+use super::replication::{UPGRADE_OBJECT_NAME, subscription_column};
 use super::node_file::NodeFile;
-use super::primary::{Primary, asked, pairs};
+use super::primary::{Primary, query_without_timeout, query_pairs};
 use super::schema::Database;
 use agent_core::cluster::{ClusterState, UPGRADE_GATE_LEVEL, Upgrade, UpgradePhase, UpgradeUpdate};
 use agent_fencing::kernel_lease::{Redirect, Redirects};
 use agent_ports::Consensus;
-use agent_postgres::{UPGRADE_SLOTS, sql_literal};
+use agent_postgres::{UPGRADE_SLOT_PREFIX, sql_literal};
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How often a table that a firewall reload has removed is restored.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-const CONNECT: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses on which this node listens.
 struct Ports<'a> {
@@ -34,14 +34,14 @@ struct Ports<'a> {
 impl Ports<'_> {
     /// Builds redirects from each port minus each of `offsets`, to that port plus `up`.
     fn redirects(&self, offsets: &[u16], up: u16) -> Vec<Redirect> {
-        let redirect = |own: SocketAddr, down: u16| {
+        let redirect = |address: SocketAddr, down: u16| {
             Some(Redirect {
-                from: SocketAddr::new(own.ip(), own.port().checked_sub(down)?),
-                to: own.port().checked_add(up)?,
+                from: SocketAddr::new(address.ip(), address.port().checked_sub(down)?),
+                to: address.port().checked_add(up)?,
             })
         };
-        let own = self.postgres.into_iter().chain([self.http]);
-        own.flat_map(|own| offsets.iter().filter_map(move |down| redirect(own, *down)))
+        let address = self.postgres.into_iter().chain([self.http]);
+        address.flat_map(|address| offsets.iter().filter_map(move |down| redirect(address, *down)))
             .collect()
     }
 
@@ -55,31 +55,31 @@ impl Ports<'_> {
     }
 
     /// Returns the redirects to the new cluster of an upgrade, while that cluster serves clients.
-    fn handed_over(&self, upgrade: &Upgrade) -> Vec<Redirect> {
-        match upgrade.forwards_ports && upgrade.new_side().refused.is_none() {
+    fn to_new_cluster(&self, upgrade: &Upgrade) -> Vec<Redirect> {
+        match upgrade.forwards_ports && upgrade.new_cluster_admission().refused.is_none() {
             true => self.redirects(&[&[0], self.offsets].concat(), upgrade.port_offset),
             false => Vec::new(),
         }
     }
 
     fn bypass(&self, upgrade: &Upgrade) -> Option<Redirect> {
-        let own = self.postgres?;
+        let address = self.postgres?;
         Some(Redirect {
-            from: SocketAddr::new(own.ip(), upgrade.bypass_port(own.port())?),
-            to: own.port(),
+            from: SocketAddr::new(address.ip(), upgrade.bypass_port(address.port())?),
+            to: address.port(),
         })
     }
 }
 
 /// An nf_tables table, and the redirects that it is known to contain.
-struct Table {
+struct RedirectTable {
     state_dir: PathBuf,
     installed: Option<Vec<Redirect>>,
 }
 
-impl Table {
-    fn of(state_dir: PathBuf) -> Table {
-        Table {
+impl RedirectTable {
+    fn new(state_dir: PathBuf) -> RedirectTable {
+        RedirectTable {
             state_dir,
             installed: None,
         }
@@ -87,11 +87,11 @@ impl Table {
 
     async fn set(&mut self, wanted: Vec<Redirect>) -> Result<(), String> {
         let is_current = self.installed.take().as_ref() == Some(&wanted);
-        let table = Redirects::of(&self.state_dir);
+        let table = Redirects::for_agent(&self.state_dir);
         self.installed = Some(if is_current && wanted.is_empty() {
             wanted
         } else {
-            let install = move || match is_current && table.exist() {
+            let install = move || match is_current && table.table_exists() {
                 true => Ok(wanted),
                 false => table.set(&wanted).map(|()| wanted),
             };
@@ -117,19 +117,19 @@ pub async fn forward_ports(
         http: config.http.listen,
         offsets: &config.cluster.forward_port_offsets,
     };
-    let mut own = Table::of(config.node.state_dir.clone());
+    let mut own_table = RedirectTable::new(config.node.state_dir.clone());
     // This table is named after the new agent's state directory, because that agent takes it over.
-    let mut successors: Option<Table> = None;
+    let mut successor_table: Option<RedirectTable> = None;
     let mut states = consensus.watch();
     loop {
         let state = states.borrow_and_update().clone();
-        let mut result = own.set(ports.inherited(&state)).await;
+        let mut result = own_table.set(ports.inherited(&state)).await;
         let upgrade = state
             .upgrade
             .as_ref()
             .filter(|it| it.phase != UpgradePhase::Aborting);
-        let state_dir = upgrade.map(|upgrade| file.places(upgrade.to).state_dir);
-        if let Some(mut table) = successors.take_if(|it| Some(&it.state_dir) != state_dir.as_ref()) {
+        let state_dir = upgrade.map(|upgrade| file.paths(upgrade.to).state_dir);
+        if let Some(mut table) = successor_table.take_if(|it| Some(&it.state_dir) != state_dir.as_ref()) {
             result = result.and(table.set(Vec::new()).await);
         }
         if let Some((upgrade, state_dir)) = upgrade.zip(state_dir) {
@@ -137,9 +137,9 @@ pub async fn forward_ports(
             let bypass = ports
                 .bypass(upgrade)
                 .filter(|it| TcpListener::bind(it.from).is_ok());
-            let wanted = bypass.into_iter().chain(ports.handed_over(upgrade)).collect();
-            let set = successors
-                .get_or_insert_with(|| Table::of(state_dir))
+            let wanted = bypass.into_iter().chain(ports.to_new_cluster(upgrade)).collect();
+            let set = successor_table
+                .get_or_insert_with(|| RedirectTable::new(state_dir))
                 .set(wanted)
                 .await;
             result = result.and(if upgrade.forwards_ports { set } else { Ok(()) });
@@ -151,7 +151,7 @@ pub async fn forward_ports(
         );
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(CHECK_EVERY), if upgrade.is_some() || !ports.offsets.is_empty() => {}
+            () = tokio::time::sleep(CHECK_INTERVAL), if upgrade.is_some() || !ports.offsets.is_empty() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }
@@ -159,11 +159,11 @@ pub async fn forward_ports(
 
 async fn is_reachable(host: &str, port: Option<u16>) -> bool {
     let Some(port) = port else { return false };
-    let connected = tokio::time::timeout(CONNECT, tokio::net::TcpStream::connect((host, port))).await;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect((host, port))).await;
     matches!(connected, Ok(Ok(_)))
 }
 
-impl Job<'_> {
+impl UpgradeExecutor<'_> {
     /// Decides and records whether the coming cutover forwards the ports. Returns the reasons against it.
     pub(super) async fn decide_on_forwarding(&self) -> Result<(bool, Vec<Difference>), String> {
         if self.state.level < UPGRADE_GATE_LEVEL {
@@ -188,7 +188,7 @@ impl Job<'_> {
             let bypass = self.upgrade.bypass_port(port);
             let works = match self.upgrade.transfer {
                 None => self
-                    .old()?
+                    .old_primary()?
                     .through_bypass(self.upgrade)
                     .on_node(&member.name)
                     .open("postgres")
@@ -216,9 +216,9 @@ impl Job<'_> {
     async fn consumers_with_positions(&self) -> Result<Vec<Difference>, String> {
         let sql = format!(
             "SELECT slot_name FROM pg_replication_slots WHERE plugin = 'pgoutput' AND NOT temporary \
-             AND NOT starts_with(slot_name, '{UPGRADE_SLOTS}')"
+             AND NOT starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}')"
         );
-        let rows = self.own_session().await?.rows(&sql).await;
+        let rows = self.local_session().await?.rows(&sql).await;
         let slots = rows
             .map_err(|error| error.message)?
             .into_iter()
@@ -238,17 +238,17 @@ pub(super) async fn route_subscriptions(
     databases: &[Database],
 ) -> Result<(), String> {
     let sql = format!(
-        "SELECT datname, subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid WHERE subname = '{NAME}'"
+        "SELECT datname, subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid WHERE subname = '{UPGRADE_OBJECT_NAME}'"
     );
-    let present = pairs(&new.open("postgres").await?, &sql).await?;
+    let present = query_pairs(&new.open("postgres").await?, &sql).await?;
     for database in databases {
-        let wanted = old.for_subscriptions(&database.name);
+        let wanted = old.subscription_conninfo(&database.name);
         if present.get(&database.name) != Some(&wanted) {
             let session = new.open(&database.name).await?;
-            if subscription(&session, "subname").await?.is_some() {
-                asked(
+            if subscription_column(&session, "subname").await?.is_some() {
+                query_without_timeout(
                     &session,
-                    &format!("ALTER SUBSCRIPTION {NAME} CONNECTION {}", sql_literal(&wanted)),
+                    &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {}", sql_literal(&wanted)),
                 )
                 .await?;
             }
@@ -263,7 +263,7 @@ mod tests {
     use agent_core::cluster::Predecessor;
 
     #[test]
-    fn all_earlier_ports_lead_to_the_cluster_that_has_the_clients() {
+    fn earlier_ports_redirect_to_the_serving_cluster() {
         let ports = Ports {
             postgres: Some(SocketAddr::from(([10, 0, 0, 1], 5433))),
             http: SocketAddr::from(([10, 0, 0, 1], 8009)),
@@ -286,10 +286,10 @@ mod tests {
         let mut upgrade: Upgrade = serde_json::from_value(upgrade).expect("an upgrade");
         state.clients.refused = Some("replaced".to_owned());
         assert_eq!(ports.inherited(&state), []);
-        let handed_over = [(5433, 5434), (5432, 5434), (8009, 8010), (8008, 8010)];
-        assert_eq!(pairs(ports.handed_over(&upgrade)), handed_over);
+        let to_new_cluster = [(5433, 5434), (5432, 5434), (8009, 8010), (8008, 8010)];
+        assert_eq!(pairs(ports.to_new_cluster(&upgrade)), to_new_cluster);
         upgrade.phase = UpgradePhase::RollingBack;
-        assert_eq!(ports.handed_over(&upgrade), []);
+        assert_eq!(ports.to_new_cluster(&upgrade), []);
         assert_eq!(
             pairs(ports.bypass(&upgrade).into_iter().collect()),
             [(5435, 5433)]

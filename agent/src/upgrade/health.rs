@@ -1,11 +1,11 @@
 //! Reports the lag of replication between the clusters, and the error that stops it.
 
-use super::executor::Job;
-use super::link::NAME;
-use super::primary::{Primary, asked};
+use super::executor::UpgradeExecutor;
+use super::replication::UPGRADE_OBJECT_NAME;
+use super::primary::{Primary, query_without_timeout};
 use agent_core::cluster::{ErrorClass, StepError, UpgradeHealth, UpgradeUpdate};
 use agent_core::redact;
-use agent_postgres::{Session, UPGRADE_SLOTS};
+use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
 use std::time::Instant;
 
 /// The end of the subscriber's server log. PostgreSQL reports the errors of its workers nowhere else.
@@ -14,47 +14,47 @@ const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_sta
 
 /// The state of replication that the current step has observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Replication {
-    Advances,
+pub(super) enum ReplicationStatus {
+    Current,
     /// Replication may be slow or failing.
-    Lags,
+    Lagging,
     /// Tables are being copied, and workers have failed at some time.
     CopyHadErrors,
 }
 
-impl Job<'_> {
+impl UpgradeExecutor<'_> {
     /// Records the upgrade's health, and returns an error while replication is failing. `is_reverse` means that the old
     /// cluster is the subscriber.
     pub(super) async fn report_health(
         &self,
         (from, to): (&Primary, &Primary),
-        seen: Replication,
+        status: ReplicationStatus,
         is_reverse: bool,
     ) -> Result<(), StepError> {
-        let failure = match seen {
-            Replication::Advances => None,
-            seen => failure(&to.open("postgres").await?, seen).await?,
+        let failure = match status {
+            ReplicationStatus::Current => None,
+            status => find_failure(&to.open("postgres").await?, status).await?,
         };
         let error = failure.as_ref().map(|it| redact::status_message(&it.message));
         self.record_health(UpgradeHealth {
-            lag_bytes: lag(&from.open("postgres").await?).await?,
+            lag_bytes: lag_bytes(&from.open("postgres").await?).await?,
             can_roll_back: is_reverse.then_some(error.is_none()),
             error,
         })
         .await;
-        let names_table = failure
+        let table_error = failure
             .as_ref()
             .filter(|it| it.class == ErrorClass::NeedsOperator && !is_reverse);
-        if seen == Replication::Advances {
-            self.room.lasting_error.forget();
-        } else if let Some(error) = names_table {
+        if status == ReplicationStatus::Current {
+            self.upgrades.persistent_error.clear();
+        } else if let Some(error) = table_error {
             let failures = failed_workers(&to.open("postgres").await?).await?;
             if self
-                .room
-                .lasting_error
+                .upgrades
+                .persistent_error
                 .recurs(&error.message, failures, Instant::now())
             {
-                self.pause_by_itself().await?;
+                self.pause_automatically().await?;
             }
         }
         failure.map_or(Ok(()), Err)
@@ -68,7 +68,7 @@ impl Job<'_> {
         if health.error.is_none()
             && before.is_some_and(|it| it.error.is_some() && it.error == self.upgrade.note)
         {
-            self.note("", false, None).await;
+            self.set_status("", false, None).await;
         }
         if let Err(error) = self.update(UpgradeUpdate::Health(health)).await {
             tracing::debug!(error, "could not record the health of the upgrade");
@@ -78,9 +78,9 @@ impl Job<'_> {
 
 async fn failed_workers(subscriber: &Session) -> Result<u64, String> {
     let sql = format!(
-        "SELECT sum(apply_error_count + sync_error_count) FROM pg_stat_subscription_stats WHERE subname = '{NAME}'"
+        "SELECT sum(apply_error_count + sync_error_count) FROM pg_stat_subscription_stats WHERE subname = '{UPGRADE_OBJECT_NAME}'"
     );
-    let count = asked(subscriber, &sql)
+    let count = query_without_timeout(subscriber, &sql)
         .await?
         .into_iter()
         .flatten()
@@ -91,12 +91,12 @@ async fn failed_workers(subscriber: &Session) -> Result<u64, String> {
         .ok_or_else(|| "could not read the error counters of the subscriptions".to_owned())
 }
 
-async fn lag(publisher: &Session) -> Result<Option<u64>, String> {
+async fn lag_bytes(publisher: &Session) -> Result<Option<u64>, String> {
     let sql = format!(
         "SELECT greatest(max(pg_current_wal_lsn() - confirmed_flush_lsn), 0) FROM pg_replication_slots \
-         WHERE starts_with(slot_name, '{UPGRADE_SLOTS}') HAVING count(confirmed_flush_lsn) > 0"
+         WHERE starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}') HAVING count(confirmed_flush_lsn) > 0"
     );
-    let bytes = asked(publisher, &sql)
+    let bytes = query_without_timeout(publisher, &sql)
         .await?
         .into_iter()
         .flatten()
@@ -112,9 +112,9 @@ async fn lag(publisher: &Session) -> Result<Option<u64>, String> {
 ///
 /// A failing worker exits and is restarted, so it is absent or has just started. A worker that is merely slow has been
 /// running for longer.
-async fn failure(subscriber: &Session, seen: Replication) -> Result<Option<StepError>, String> {
-    let (copying, worker) = match seen {
-        Replication::CopyHadErrors => (
+async fn find_failure(subscriber: &Session, status: ReplicationStatus) -> Result<Option<StepError>, String> {
+    let (copying, worker) = match status {
+        ReplicationStatus::CopyHadErrors => (
             "AND EXISTS (SELECT FROM pg_stat_subscription_stats t WHERE t.subid = s.oid \
              AND t.apply_error_count + t.sync_error_count > 0)",
             "NOT NULL",
@@ -123,11 +123,11 @@ async fn failure(subscriber: &Session, seen: Replication) -> Result<Option<StepE
     };
     let restarts = format!(
         "SELECT d.datname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
-         WHERE subname = '{NAME}' AND subenabled {copying} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
+         WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subenabled {copying} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
          JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {worker} \
          AND a.backend_start < now() - interval '2 s') LIMIT 1"
     );
-    let Some(database) = asked(subscriber, &restarts)
+    let Some(database) = query_without_timeout(subscriber, &restarts)
         .await?
         .into_iter()
         .flatten()
@@ -136,7 +136,7 @@ async fn failure(subscriber: &Session, seen: Replication) -> Result<Option<StepE
     else {
         return Ok(None);
     };
-    let log = asked(subscriber, LOG_TAIL).await.unwrap_or_default();
+    let log = query_without_timeout(subscriber, LOG_TAIL).await.unwrap_or_default();
     let log: String = log.into_iter().flatten().flatten().collect();
     Ok(match last_error(&log) {
         Some((Some(table), error)) => Some(StepError::needs_operator(format!(
@@ -146,7 +146,7 @@ async fn failure(subscriber: &Session, seen: Replication) -> Result<Option<StepE
             "replication fails in database \"{database}\": {error}"
         ))),
         // The counters also include old errors that have been resolved.
-        None if seen == Replication::CopyHadErrors => None,
+        None if status == ReplicationStatus::CopyHadErrors => None,
         None => Some(StepError::retry(format!(
             "replication fails in database \"{database}\"; see the server log of the subscribing cluster's primary"
         ))),

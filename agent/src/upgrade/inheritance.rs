@@ -2,8 +2,8 @@
 //! rollback.
 
 use super::Upgrades;
-use super::executor::Job;
-use super::node_file::further;
+use super::executor::UpgradeExecutor;
+use super::node_file::with_port_offset;
 use super::primary::{Primary, connect};
 use agent_core::cluster::{Inheritance, Predecessor, UPGRADE_GATE_LEVEL, UpgradePhase, UpgradeUpdate};
 use proto::upgrade::InheritRequest;
@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-const WITHIN: Duration = Duration::from_secs(8);
-const RETRY: Duration = Duration::from_millis(500);
+const INHERIT_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Upgrades {
     /// Sends state changes to the new agent on this node. Every agent does this, so that they arrive in every phase,
     /// even without a primary.
-    pub async fn pass_state_on(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+    pub async fn forward_state(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut states = self.consensus.watch();
         let mut sent = None;
         loop {
@@ -34,7 +34,7 @@ impl Upgrades {
                     ..predecessor.clone()
                 };
                 let content = Some((upgrade.id.clone(), content));
-                let agent = further(&self.file.config.peer.advertise.to_string(), upgrade.port_offset);
+                let agent = with_port_offset(&self.file.config.peer.advertise.to_string(), upgrade.port_offset);
                 if let (true, Ok(agent)) = (sent != content, agent) {
                     let result = tokio::select! {
                         result = self.send_state(&agent, &predecessor) => result,
@@ -46,7 +46,7 @@ impl Upgrades {
             }
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(RETRY), if failed => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if failed => {}
                 _ = stop.wait_for(|stop| *stop) => return,
             }
         }
@@ -63,7 +63,7 @@ impl Upgrades {
         };
         let mut client = ClientsClient::new(connect(self, agent).await?);
         let failed = |why: &str| format!("could not copy the cluster's settings to agent {agent}: {why}");
-        let reply = tokio::time::timeout(WITHIN, client.inherit(request)).await;
+        let reply = tokio::time::timeout(INHERIT_TIMEOUT, client.inherit(request)).await;
         let reply = reply.map_err(|_| failed("timed out"))?;
         let reply = reply.map_err(|status| failed(status.message()))?.into_inner();
         let read = |json: &str| serde_json::from_str(json).map_err(|_| failed("invalid reply"));
@@ -71,14 +71,14 @@ impl Upgrades {
     }
 }
 
-impl Job<'_> {
+impl UpgradeExecutor<'_> {
     /// Returns once the new cluster has committed the newest state of this one.
     pub(super) async fn confirm_inheritance(
         &self,
         agent: &str,
     ) -> Result<Option<(Inheritance, Inheritance)>, String> {
-        match self.room.consensus.state().as_predecessor() {
-            Some(state) => self.room.send_state(agent, &state).await.map(Some),
+        match self.upgrades.consensus.state().as_predecessor() {
+            Some(state) => self.upgrades.send_state(agent, &state).await.map(Some),
             None => Ok(None),
         }
     }
@@ -99,7 +99,7 @@ impl Job<'_> {
         if self.state.level < UPGRADE_GATE_LEVEL {
             return Ok(());
         }
-        let updated = self.room.update(&self.upgrade.id, update).await;
+        let updated = self.upgrades.update(&self.upgrade.id, update).await;
         updated.map_err(|error| error.to_string())
     }
 }

@@ -33,7 +33,7 @@
 //! * The node loop, the lease and promotions never wait for this module.
 
 mod bin_dir;
-mod by_files;
+mod file_copy;
 mod capacity;
 mod check_queries;
 mod checks;
@@ -43,60 +43,60 @@ mod executor;
 mod extension_rows;
 mod final_backup;
 mod forwarding;
-mod gate;
+mod reconcile;
 mod health;
-mod in_place;
+mod pg_upgrade;
 mod inheritance;
-mod lasting_error;
-mod link;
-mod new_side;
+mod persistent_error;
+mod replication;
+mod new_agent;
 mod node_file;
 mod preflight;
 mod primary;
-mod readers;
+mod logical_slots;
 mod rehearsal;
 mod replacement;
-mod room;
+mod disk_space;
 mod schema;
 mod sequences;
 mod service;
-mod sides;
+mod cutover;
 mod slot_copies;
 mod steps;
-mod takedown;
+mod cleanup;
 mod transfer_mode;
-mod turnover;
-mod unvalidated;
+mod cutover_database;
+mod not_valid_constraints;
 mod wal_marker;
 
 pub use forwarding::forward_ports;
-pub use new_side::NewAgentRequest;
-pub use node_file::{Beside, NodeFile};
+pub use new_agent::NewAgentRequest;
+pub use node_file::{PredecessorInfo, NodeFile};
 pub use replacement::{Replaced, retire_old_server};
 pub use service::UpgradeService;
 
-use crate::neighbours::Poolers;
-use agent_core::cluster::{Command, UpgradeAct, UpgradeUpdate};
+use crate::integrations::Poolers;
+use agent_core::cluster::{Command, UpgradeCommand, UpgradeUpdate};
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::ClusterView;
-use agent_ports::links::Connector;
+use agent_ports::connections::Connector;
 use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, ProposeError};
-use agent_postgres::{Instance, find_programs};
+use agent_postgres::{Instance, find_binaries};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Finds the binary directory of a major version. This runs the binaries, so it uses a blocking thread.
-async fn programs_of(bin_dir: Option<&str>, major: u32) -> Result<PathBuf, String> {
+async fn find_bin_dir(bin_dir: Option<&str>, major: u32) -> Result<PathBuf, String> {
     let bin_dir = bin_dir.map(PathBuf::from);
-    let found = tokio::task::spawn_blocking(move || find_programs(bin_dir.as_deref(), major)).await;
+    let found = tokio::task::spawn_blocking(move || find_binaries(bin_dir.as_deref(), major)).await;
     found
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())
 }
 
-const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The node's components that upgrades use.
 pub struct Upgrades {
@@ -112,21 +112,21 @@ pub struct Upgrades {
     /// Returns the poolers, which are paused during a cutover.
     pub poolers: Box<dyn Fn() -> Option<Arc<Poolers>> + Send + Sync>,
     pub meters: agent_runner::Meters,
-    pub lasting_error: lasting_error::LastingError,
+    pub persistent_error: persistent_error::PersistentError,
 }
 
 impl Upgrades {
-    async fn propose(&self, request: Option<RequestId>, act: UpgradeAct) -> Result<(), ProposeError> {
+    async fn propose(&self, request: Option<RequestId>, upgrade_command: UpgradeCommand) -> Result<(), ProposeError> {
         let command = Command::Upgrade {
             request,
-            act: Box::new(act),
+            act: Box::new(upgrade_command),
             at: stamp(),
         };
-        self.consensus.propose(command, PROPOSE_WITHIN).await.map(drop)
+        self.consensus.propose(command, PROPOSAL_TIMEOUT).await.map(drop)
     }
 
     async fn update(&self, id: &RequestId, update: UpgradeUpdate) -> Result<(), ProposeError> {
         let id = id.clone();
-        self.propose(None, UpgradeAct::Update { id, update }).await
+        self.propose(None, UpgradeCommand::Update { id, update }).await
     }
 }

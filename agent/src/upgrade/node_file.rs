@@ -5,7 +5,7 @@ use crate::config::{self, FencePolicy, HostPort, NodeConfig, Postgres};
 use agent_core::cluster::{
     ARCHIVE_PARAMETERS, ClusterState, SETTING_KEYS, ServerSettings, StonithMode, Upgrade,
 };
-use agent_postgres::{OldServer, noted_wal_place};
+use agent_postgres::{OldServer, recorded_wal_location};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -13,12 +13,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
-/// The file with [`Beside`], in the new agent's state directory.
-const BESIDE_FILE: &str = "predecessor.json";
+/// The file with [`PredecessorInfo`], in the new agent's state directory.
+const PREDECESSOR_FILE: &str = "predecessor.json";
 
 /// The first major version whose standbys synchronize logical slots. From it on, rollback survives a failover of the
 /// new cluster.
-pub(super) const KEEPS_SLOTS: u32 = 17;
+pub(super) const FAILOVER_SLOTS_VERSION: u32 = 17;
 
 /// This node's configuration and the path of its file.
 #[derive(Clone)]
@@ -26,13 +26,13 @@ pub struct NodeFile {
     pub path: PathBuf,
     pub config: NodeConfig,
     /// Set if the old cluster's agent has started this one.
-    pub beside: Option<Beside>,
+    pub predecessor: Option<PredecessorInfo>,
 }
 
 /// Data that the old agent passes to the new one separately from `node.toml`, because that file can outlive the
 /// upgrade.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Beside {
+pub struct PredecessorInfo {
     /// `None` on a witness, with `--pg-upgrade`, which copies the configuration once, and if an earlier release has started
     /// the upgrade: the operator has then configured the new servers.
     pub old_server: Option<OldServer>,
@@ -40,31 +40,31 @@ pub struct Beside {
     settings: ServerSettings,
 }
 
-impl Beside {
+impl PredecessorInfo {
     /// Reads the file from the state directory, and adjusts `config` for running next to the old agent.
-    pub fn apply(config: &mut NodeConfig) -> anyhow::Result<Beside> {
-        let path = config.node.state_dir.join(BESIDE_FILE);
-        let read = || anyhow::Ok(serde_json::from_slice::<Beside>(&limits::read(&path)?)?);
-        let beside = read().with_context(|| format!("could not read \"{}\"", path.display()))?;
+    pub fn apply(config: &mut NodeConfig) -> anyhow::Result<PredecessorInfo> {
+        let path = config.node.state_dir.join(PREDECESSOR_FILE);
+        let read = || anyhow::Ok(serde_json::from_slice::<PredecessorInfo>(&limits::read(&path)?)?);
+        let predecessor = read().with_context(|| format!("could not read \"{}\"", path.display()))?;
         // Only one agent can hold the device.
         config.fencing.watchdog = FencePolicy::Off;
-        config.bootstrap.postgres.clone_from(&beside.settings);
-        Ok(beside)
+        config.bootstrap.postgres.clone_from(&predecessor.settings);
+        Ok(predecessor)
     }
 }
 
 /// The new cluster's directories on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Places {
+pub(super) struct UpgradePaths {
     pub state_dir: PathBuf,
     /// `None` on a witness.
     pub data_dir: Option<PathBuf>,
 }
 
-impl Places {
+impl UpgradePaths {
     /// Returns the ID of the upgrade that owns these directories, and may delete their contents.
     pub fn owner(&self) -> Option<String> {
-        std::fs::read_to_string(self.state_dir.join(super::new_side::MARK)).ok()
+        std::fs::read_to_string(self.state_dir.join(super::new_agent::OWNER_FILE)).ok()
     }
 
     /// Returns existing files that no upgrade has created, but that the new cluster would adopt and an abort would
@@ -73,7 +73,7 @@ impl Places {
         let Some(data_dir) = self.data_dir.as_ref().filter(|_| self.owner().is_none()) else {
             return Vec::new();
         };
-        let list = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
+        let list = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
         let prefix = format!("{}.", data_dir.file_name().unwrap_or_default().to_string_lossy());
         let siblings = list(data_dir.parent().unwrap_or(data_dir))
             .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
@@ -85,11 +85,11 @@ impl Places {
 }
 
 impl NodeFile {
-    pub(super) fn places(&self, to: u32) -> Places {
+    pub(super) fn paths(&self, to: u32) -> UpgradePaths {
         let postgres = self.config.postgres.as_ref();
-        Places {
+        UpgradePaths {
             state_dir: self.config.node.state_dir.join(to.to_string()),
-            data_dir: postgres.map(|postgres| with_ending(&postgres.data_dir, to)),
+            data_dir: postgres.map(|postgres| with_version_suffix(&postgres.data_dir, to)),
         }
     }
 
@@ -100,8 +100,8 @@ impl NodeFile {
         Some((&postgres.socket_dir, port))
     }
 
-    /// Writes the [`Beside`] of the new agent.
-    pub(super) fn write_beside(&self, state: &ClusterState, upgrade: &Upgrade) -> std::io::Result<()> {
+    /// Writes the [`PredecessorInfo`] of the new agent.
+    pub(super) fn write_predecessor_info(&self, state: &ClusterState, upgrade: &Upgrade) -> std::io::Result<()> {
         let postgres = self
             .config
             .postgres
@@ -111,7 +111,7 @@ impl NodeFile {
         settings
             .parameters
             .retain(|name, _| !ARCHIVE_PARAMETERS.contains(&name.as_str()));
-        let beside = Beside {
+        let predecessor = PredecessorInfo {
             old_server: postgres.map(|postgres| OldServer {
                 data_dir: postgres.data_dir.clone(),
                 initdb: upgrade.options.initdb.clone(),
@@ -119,26 +119,26 @@ impl NodeFile {
             }),
             settings,
         };
-        let path = self.places(upgrade.to).state_dir.join(BESIDE_FILE);
-        agent_ports::durable::replace(&path, &serde_json::to_vec(&beside)?)
+        let path = self.paths(upgrade.to).state_dir.join(PREDECESSOR_FILE);
+        agent_ports::durable::replace(&path, &serde_json::to_vec(&predecessor)?)
     }
 
-    /// Returns the contents of the new agent's `node.toml`. `programs` is the directory of the new version's binaries.
-    pub(super) fn for_new_side(
+    /// Returns the contents of the new agent's `node.toml`. `bin_dir` is the directory of the new version's binaries.
+    pub(super) fn new_agent_config(
         &self,
         state: &ClusterState,
         upgrade: &Upgrade,
-        programs: Option<&Path>,
+        bin_dir: Option<&Path>,
     ) -> Result<String, String> {
         let config = &self.config;
-        let places = self.places(upgrade.to);
+        let paths = self.paths(upgrade.to);
         let offset = upgrade.port_offset;
         let path = |path: &Path| Value::from(path.display().to_string());
         let mut members = Vec::new();
         for member in state.members.values() {
             let mut entry = Table::new();
             entry.insert("name".to_owned(), member.name.clone().into());
-            entry.insert("peer".to_owned(), further(&member.peer, offset)?.into());
+            entry.insert("peer".to_owned(), with_port_offset(&member.peer, offset)?.into());
             entry.insert("witness".to_owned(), member.postgres.is_empty().into());
             members.push(Value::Table(entry));
         }
@@ -148,10 +148,10 @@ impl NodeFile {
             .chain(earlier)
             .map(|it| i64::from(*it) + i64::from(offset));
         let mut changes = vec![
-            ("node.state_dir", path(&places.state_dir)),
+            ("node.state_dir", path(&paths.state_dir)),
             (
                 "cluster.name",
-                new_name(state, upgrade.to, upgrade.options.replaces).into(),
+                new_cluster_name(state, upgrade.to, upgrade.options.replaces).into(),
             ),
             (
                 "cluster.forward_port_offsets",
@@ -165,40 +165,40 @@ impl NodeFile {
             ),
             ("cluster.follows", "".into()),
             ("cluster.join_only", false.into()),
-            ("peer.listen", listen(config.peer.listen, offset)?),
+            ("peer.listen", offset_listen_address(config.peer.listen, offset)?),
             (
                 "peer.advertise",
-                further(&config.peer.advertise.to_string(), offset)?.into(),
+                with_port_offset(&config.peer.advertise.to_string(), offset)?.into(),
             ),
-            ("http.listen", listen(config.http.listen, offset)?),
+            ("http.listen", offset_listen_address(config.http.listen, offset)?),
             (
                 "http.advertise",
-                further(&config.http.advertise.to_string(), offset)?.into(),
+                with_port_offset(&config.http.advertise.to_string(), offset)?.into(),
             ),
-            ("bootstrap", Value::Table(settings(state))),
+            ("bootstrap", Value::Table(bootstrap_settings(state))),
         ];
-        if let (Some(postgres), Some(data_dir), Some(programs)) =
-            (&config.postgres, &places.data_dir, programs)
+        if let (Some(postgres), Some(data_dir), Some(bin_dir)) =
+            (&config.postgres, &paths.data_dir, bin_dir)
         {
             changes.extend([
                 ("postgres.data_dir", path(data_dir)),
-                ("postgres.bin_dir", path(programs)),
+                ("postgres.bin_dir", path(bin_dir)),
                 ("postgres.initdb_options", Value::Array(Vec::new())),
-                ("postgres.listen", listen(postgres.listen, offset)?),
+                ("postgres.listen", offset_listen_address(postgres.listen, offset)?),
                 (
                     "postgres.advertise",
-                    further(&postgres.advertise.to_string(), offset)?.into(),
+                    with_port_offset(&postgres.advertise.to_string(), offset)?.into(),
                 ),
             ]);
             // Use the same WAL volume as the old server. Each gets its own subdirectory.
-            let noted = || noted_wal_place(&config.node.state_dir);
-            if let Some(wal_dir) = postgres.wal_dir.clone().or_else(noted) {
+            let recorded_wal_dir = || recorded_wal_location(&config.node.state_dir);
+            if let Some(wal_dir) = postgres.wal_dir.clone().or_else(recorded_wal_dir) {
                 changes.push(("postgres.wal_dir", path(&wal_dir)));
             }
             if upgrade.transfer.is_none() {
                 changes.push((
                     "postgres.parameters",
-                    for_logical_replication(postgres, upgrade).into(),
+                    replication_parameters(postgres, upgrade).into(),
                 ));
             }
         }
@@ -208,26 +208,26 @@ impl NodeFile {
 }
 
 /// Returns the new server's parameters, raised as needed for logical replication in both directions.
-fn for_logical_replication(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<String, String> {
+fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<String, String> {
     let mut parameters = postgres.parameters.clone();
     if !upgrade.options.is_empty() {
         parameters.retain(|name, _| !ARCHIVE_PARAMETERS.contains(&name.to_ascii_lowercase().as_str()));
     }
     parameters.insert("wal_level".to_owned(), "logical".to_owned());
-    if upgrade.to >= KEEPS_SLOTS {
+    if upgrade.to >= FAILOVER_SLOTS_VERSION {
         parameters.insert("sync_replication_slots".to_owned(), "on".to_owned());
     }
-    let mut least = super::capacity::default_parameters(0, upgrade.to);
-    least.extend(upgrade.options.parameters.clone());
-    for (name, least) in least {
-        let own = parameters.get(&name).and_then(|value| value.parse::<u64>().ok());
-        parameters.insert(name, own.map_or(least, |own| own.max(least)).to_string());
+    let mut minimums = super::capacity::default_parameters(0, upgrade.to);
+    minimums.extend(upgrade.options.parameters.clone());
+    for (name, minimums) in minimums {
+        let configured = parameters.get(&name).and_then(|value| value.parse::<u64>().ok());
+        parameters.insert(name, configured.map_or(minimums, |configured| configured.max(minimums)).to_string());
     }
     parameters
 }
 
 /// The new cluster's name.
-pub(super) fn new_name(state: &ClusterState, to: u32, replaces: bool) -> String {
+pub(super) fn new_cluster_name(state: &ClusterState, to: u32, replaces: bool) -> String {
     match replaces {
         true => state.name.clone(),
         false => format!("{}-{to}", state.name),
@@ -235,7 +235,7 @@ pub(super) fn new_name(state: &ClusterState, to: u32, replaces: bool) -> String 
 }
 
 /// A member's address with a port that is higher by `offset`.
-pub(super) fn further(address: &str, offset: u16) -> Result<String, String> {
+pub(super) fn with_port_offset(address: &str, offset: u16) -> Result<String, String> {
     let moved = HostPort::parse(address).and_then(|address| {
         let port = address.port.checked_add(offset)?;
         Some(HostPort { port, ..address }.to_string())
@@ -245,11 +245,11 @@ pub(super) fn further(address: &str, offset: u16) -> Result<String, String> {
     })
 }
 
-fn listen(address: SocketAddr, offset: u16) -> Result<Value, String> {
-    further(&address.to_string(), offset).map(Value::from)
+fn offset_listen_address(address: SocketAddr, offset: u16) -> Result<Value, String> {
+    with_port_offset(&address.to_string(), offset).map(Value::from)
 }
 
-fn with_ending(path: &Path, to: u32) -> PathBuf {
+fn with_version_suffix(path: &Path, to: u32) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!("-{to}"));
     path.with_file_name(name)
@@ -257,7 +257,7 @@ fn with_ending(path: &Path, to: u32) -> PathBuf {
 
 /// Returns the cluster's current settings for `[bootstrap]`. STONITH is disabled, because the new cluster must not
 /// power off hosts that also run the old one.
-fn settings(state: &ClusterState) -> Table {
+fn bootstrap_settings(state: &ClusterState) -> Table {
     let mut settings = state.settings.clone();
     settings.stonith = StonithMode::None;
     let mut table = Table::new();
@@ -302,13 +302,13 @@ timing = "wan"
 "#;
 
     #[test]
-    fn the_new_agents_file_is_valid_and_shares_nothing_that_only_one_can_have() {
+    fn new_agent_config_is_valid_and_does_not_conflict() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, FILE).expect("writable");
-        let own = NodeFile {
+        let node_file = NodeFile {
             path: file.path().to_owned(),
             config: config::parse("node.toml", FILE, []).expect("valid").config,
-            beside: None,
+            predecessor: None,
         };
         let member = Member {
             name: "n1".to_owned(),
@@ -349,8 +349,8 @@ timing = "wan"
             forwards_ports: false,
             updates: 0,
         };
-        let text = own
-            .for_new_side(&state, &upgrade, Some(Path::new("/usr/lib/postgresql/18/bin")))
+        let text = node_file
+            .new_agent_config(&state, &upgrade, Some(Path::new("/usr/lib/postgresql/18/bin")))
             .expect("it can be made");
         let new = config::parse("new.toml", &text, []).expect("valid").config;
         assert_eq!(new.node.state_dir, Path::new("/var/lib/pgctl/18"));

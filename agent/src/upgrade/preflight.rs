@@ -1,6 +1,6 @@
 //! Keeps `Start` from beginning an upgrade that `Plan` would block, whichever client sends it.
 
-use agent_ports::refusal::refuse;
+use agent_ports::grpc_error::refuse;
 use proto::upgrade::{PlanReply, PlanRequest};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

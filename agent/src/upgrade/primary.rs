@@ -2,12 +2,12 @@
 
 use super::Upgrades;
 use super::continuity::Promotion;
-use super::node_file::further;
+use super::node_file::with_port_offset;
 use crate::config::HostPort;
 use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
 use agent_core::redact::Secret;
 use agent_core::time::WallTime;
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use agent_ports::{SqlRows, SqlSession};
 use agent_postgres::{Session, UPGRADE_ROLE, write_conninfo};
 use futures::future::join_all;
@@ -18,15 +18,15 @@ use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 
 /// The timeout for connecting to a server or an agent.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a statement may run without being seen to use the CPU or perform I/O.
-const STALL: Duration = Duration::from_secs(1_800);
-const SAMPLE_EVERY: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Session settings. Statement logging is off, because a subscription's definition contains a password.
-const OPTIONS: &str = "-c statement_timeout=0 -c lock_timeout=5000 -c default_transaction_read_only=off \
+const SESSION_OPTIONS: &str = "-c statement_timeout=0 -c lock_timeout=5000 -c default_transaction_read_only=off \
     -c synchronous_commit=on -c log_statement=none -c log_min_duration_statement=-1 -c log_min_error_statement=panic";
 /// Sessions with this name are not terminated with those of clients; see `postgres::clients`.
-const APPLICATION: &str = "pgctl-upgrade";
+const APPLICATION_NAME: &str = "pgctl-upgrade";
 
 /// The current primary of one of the two clusters, and the other servers that may replace it.
 #[derive(Clone)]
@@ -47,13 +47,13 @@ pub(super) struct Primary {
 
 impl Primary {
     /// Returns the primary of this agent's own cluster.
-    pub fn old(state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
+    pub fn of_old_cluster(state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
         let holder = holder.ok_or("this cluster has no primary")?;
         let address = |member: &Member| {
-            let own = HostPort::parse(&member.postgres)?;
-            let port = upgrade.internal_port(own.port)?;
-            Some(HostPort { port, ..own })
+            let advertised = HostPort::parse(&member.postgres)?;
+            let port = upgrade.internal_port(advertised.port)?;
+            Some(HostPort { port, ..advertised })
         };
         let servers = state
             .data_members()
@@ -71,8 +71,8 @@ impl Primary {
     }
 
     /// Returns the primary of the new cluster, according to its most current agent that responds.
-    pub async fn new(room: &Upgrades, state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
-        let cluster = new_cluster(room, state, upgrade).await?;
+    pub async fn of_new_cluster(upgrades: &Upgrades, state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
+        let cluster = fetch_new_cluster(upgrades, state, upgrade).await?;
         let holder = cluster.members.iter().find(|member| member.holder);
         let holder = holder
             .filter(|holder| holder.gate_open == Some(true))
@@ -138,16 +138,16 @@ impl Primary {
         let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
             .with("password", self.password.expose())
             .with("dbname", database)
-            .with("application_name", APPLICATION)
-            .with("options", OPTIONS);
+            .with("application_name", APPLICATION_NAME)
+            .with("options", SESSION_OPTIONS);
         let to = format!("{} at {}", database, self.address);
-        let session = Session::open(&target, to, CONNECT).await;
+        let session = Session::open(&target, to, CONNECT_TIMEOUT).await;
         let session = session.map_err(|error| error.to_string())?;
         // For a moment after a rollback, an old port can still lead to the new cluster.
         let (new_version, is_new) = self.version;
         let sql =
             format!("SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = {new_version}");
-        let found = session.text("read the server version", &sql, CONNECT).await;
+        let found = session.text("read the server version", &sql, CONNECT_TIMEOUT).await;
         match found.map_err(|error| error.to_string())?.is_some() == is_new {
             true => Ok(session),
             false => Err(format!("address {} leads to the other cluster", self.address)),
@@ -156,7 +156,7 @@ impl Primary {
 
     /// Returns a connection string for PostgreSQL's client programs, and the password to pass in their environment.
     /// Objects that they create belong to `owner`.
-    pub fn for_programs(&self, database: &str, owner: &str) -> (String, &str) {
+    pub fn program_conninfo(&self, database: &str, owner: &str) -> (String, &str) {
         let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
             .with_settings(&[format!("role={owner}").as_str()]);
         let port = self.address.port.to_string();
@@ -165,7 +165,7 @@ impl Primary {
             ("port", &port),
             ("user", UPGRADE_ROLE),
             ("dbname", database),
-            ("application_name", APPLICATION),
+            ("application_name", APPLICATION_NAME),
             ("options", target.get("options").unwrap_or_default()),
             ("connect_timeout", "5"),
         ]);
@@ -176,35 +176,35 @@ impl Primary {
     /// `session` must come from [`Primary::open`], which sets a lock timeout.
     pub async fn run_long(&self, session: &Session, sql: &str) -> Result<SqlRows, String> {
         let pid = session
-            .text("identify a backend", "SELECT pg_backend_pid()", STALL)
+            .text("identify a backend", "SELECT pg_backend_pid()", STALL_TIMEOUT)
             .await;
         let pid = pid
             .map_err(|error| error.to_string())?
             .ok_or("the server reported no process ID")?;
-        let works = format!(
+        let is_working_sql = format!(
             "SELECT 1 FROM pg_stat_activity WHERE {pid} IN (pid, leader_pid) \
              AND (wait_event_type IS NULL OR wait_event_type = 'IO')"
         );
         let stalled = Box::pin(async {
-            let mut advanced = Instant::now();
-            while advanced.elapsed() < STALL {
-                tokio::time::sleep(SAMPLE_EVERY).await;
+            let mut last_progress = Instant::now();
+            while last_progress.elapsed() < STALL_TIMEOUT {
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
                 if let Ok(observer) = self.open("postgres").await
-                    && let Ok(Some(_)) = observer.text("check a backend", &works, SAMPLE_EVERY).await
+                    && let Ok(Some(_)) = observer.text("check a backend", &is_working_sql, SAMPLE_INTERVAL).await
                 {
-                    advanced = Instant::now();
+                    last_progress = Instant::now();
                 }
             }
         });
         tokio::select! {
-            rows = asked(session, sql) => rows,
-            () = stalled => Err(format!("a statement on {} made no progress for {}", self.address, Span(STALL))),
+            rows = query_without_timeout(session, sql) => rows,
+            () = stalled => Err(format!("a statement on {} made no progress for {}", self.address, HumanDuration(STALL_TIMEOUT))),
         }
     }
 
     /// Returns a connection string that lists all servers, so that a subscription finds the next primary after a
     /// failover.
-    pub fn for_subscriptions(&self, database: &str) -> String {
+    pub fn subscription_conninfo(&self, database: &str) -> String {
         let list =
             |part: fn(&HostPort) -> String| self.servers.values().map(part).collect::<Vec<_>>().join(",");
         write_conninfo(&[
@@ -223,47 +223,47 @@ impl Primary {
     }
 }
 
-pub(super) async fn asked(session: &Session, sql: &str) -> Result<SqlRows, String> {
+pub(super) async fn query_without_timeout(session: &Session, sql: &str) -> Result<SqlRows, String> {
     SqlSession::rows(session, sql)
         .await
         .map_err(|error| error.message)
 }
 
 /// Runs a query and returns the first column of its first row.
-pub(super) async fn value(session: &Session, sql: &str) -> Result<String, String> {
-    let first = asked(session, sql).await?.into_iter().flatten().next().flatten();
+pub(super) async fn query_value(session: &Session, sql: &str) -> Result<String, String> {
+    let first = query_without_timeout(session, sql).await?.into_iter().flatten().next().flatten();
     first.ok_or_else(|| "a query unexpectedly returned no value".to_owned())
 }
 
 /// Runs a query with two non-null columns, and returns the rows as a map.
-pub(super) async fn pairs(session: &Session, sql: &str) -> Result<BTreeMap<String, String>, String> {
+pub(super) async fn query_pairs(session: &Session, sql: &str) -> Result<BTreeMap<String, String>, String> {
     let pair = |row: Vec<Option<String>>| match <[_; 2]>::try_from(row) {
         Ok([Some(key), Some(value)]) => Ok((key, value)),
         _ => Err("a query unexpectedly returned no value".to_owned()),
     };
-    asked(session, sql).await?.into_iter().map(pair).collect()
+    query_without_timeout(session, sql).await?.into_iter().map(pair).collect()
 }
 
 /// Asks all agents of the new cluster for its status, and returns the most recent answer.
-pub(super) async fn new_cluster(
-    room: &Upgrades,
+pub(super) async fn fetch_new_cluster(
+    upgrades: &Upgrades,
     state: &ClusterState,
     upgrade: &Upgrade,
 ) -> Result<Cluster, String> {
-    let data_first = |kind: MemberKind| kind == MemberKind::Witness;
+    let is_witness = |kind: MemberKind| kind == MemberKind::Witness;
     let mut members: Vec<_> = state.members.values().collect();
-    members.sort_by_key(|member| data_first(member.kind));
-    let asked = members.into_iter().map(|member| async move {
-        let agent = further(&member.peer, upgrade.port_offset)?;
-        let channel = connect(room, &agent).await?;
+    members.sort_by_key(|member| is_witness(member.kind));
+    let requests = members.into_iter().map(|member| async move {
+        let agent = with_port_offset(&member.peer, upgrade.port_offset)?;
+        let channel = connect(upgrades, &agent).await?;
         let mut client = ControlClient::new(channel);
-        match tokio::time::timeout(CONNECT, client.get_cluster(GetClusterRequest {})).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, client.get_cluster(GetClusterRequest {})).await {
             Ok(Ok(cluster)) => Ok(cluster.into_inner()),
             Ok(Err(status)) => Err(format!("{agent}: {}", status.message())),
             Err(_) => Err(format!("agent {agent} did not respond")),
         }
     });
-    let answers: Vec<Result<Cluster, String>> = join_all(asked).await;
+    let answers: Vec<Result<Cluster, String>> = join_all(requests).await;
     let best = answers
         .iter()
         .flatten()
@@ -278,11 +278,11 @@ pub(super) async fn new_cluster(
     ))
 }
 
-pub(super) async fn connect(room: &Upgrades, agent: &str) -> Result<Channel, String> {
+pub(super) async fn connect(upgrades: &Upgrades, agent: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{agent}")).map_err(|error| error.to_string())?;
-    let endpoint = endpoint.connect_timeout(CONNECT);
-    let connecting = room.connector.connect(&endpoint);
-    match tokio::time::timeout(CONNECT, connecting).await {
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
+    let connecting = upgrades.connector.connect(&endpoint);
+    match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.map_err(|error| format!("{agent}: {error}")),
         Err(_) => Err(format!("could not connect to agent {agent}")),
     }

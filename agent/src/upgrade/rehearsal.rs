@@ -1,9 +1,9 @@
 //! Implements `pgctl upgrade plan --rehearse`, which loads the configuration and schema into a temporary server of the
 //! new version.
 
-use super::checks::{Verdict, told};
-use super::{Upgrades, programs_of};
-use agent_core::cluster::Transfer;
+use super::checks::{Severity, check_result};
+use super::{Upgrades, find_bin_dir};
+use agent_core::cluster::TransferMode;
 use agent_core::redact;
 use agent_postgres::Successor;
 use proto::upgrade::Check;
@@ -18,26 +18,26 @@ impl Upgrades {
         self: Arc<Self>,
         to: u32,
         bin_dir: Option<String>,
-        least: BTreeMap<String, u64>,
+        minimums: BTreeMap<String, u64>,
     ) -> Check {
         // Use a separate task, so that the temporary server is removed even if the client disconnects.
         let task = tokio::spawn(async move {
-            let _turn = ONE_AT_A_TIME.lock().await;
-            let places = self.file.places(to);
+            let _rehearsal_guard = ONE_AT_A_TIME.lock().await;
+            let paths = self.file.paths(to);
             let (server, data_dir) = self
                 .server
                 .as_ref()
-                .zip(places.data_dir)
+                .zip(paths.data_dir)
                 .ok_or("this node has no server")?;
             let successor = Successor {
                 major: to,
-                programs: programs_of(bin_dir.as_deref(), to).await?,
+                bin_dir: find_bin_dir(bin_dir.as_deref(), to).await?,
                 data_dir,
-                state_dir: places.state_dir,
-                transfer: Transfer::Copy,
+                state_dir: paths.state_dir,
+                transfer: TransferMode::Copy,
             };
             server
-                .rehearse(&successor, &least)
+                .rehearse(&successor, &minimums)
                 .await
                 .map_err(|error| error.to_string())
         });
@@ -46,10 +46,10 @@ impl Upgrades {
             .map_err(|error| error.to_string())
             .and_then(|found| found);
         let found = found.unwrap_or_else(|why| vec![why]);
-        told(
+        check_result(
             "rehearsal",
             "the new version accepts the configuration and the schema",
-            Verdict::Block,
+            Severity::Block,
             found.iter().map(|line| redact::status_message(line)).collect(),
             "Change these settings or objects on the old cluster. One error can cause the later ones.",
         )

@@ -3,11 +3,11 @@
 //! The old agent stops the new agent and its server, writes `successor.toml`, and executes itself again. A restart
 //! before that file exists repeats the move, and a restart afterward completes it.
 
-use super::primary::new_cluster;
-use super::{Upgrades, programs_of};
+use super::primary::fetch_new_cluster;
+use super::{Upgrades, find_bin_dir};
 use crate::config::Loaded;
 use crate::config::successor::Successor;
-use crate::stopping::remove_kernel_lease;
+use crate::shutdown::remove_kernel_lease;
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
 use agent_core::decide::replacement::{Candidate, waits_for};
 use agent_ports::durable;
@@ -21,9 +21,9 @@ use std::time::Duration;
 
 /// A marker in the old state directory that contains the old data directory's path. It exists until no process of the
 /// old server remains.
-const RETIRING: &str = "retiring";
-const CONFIRM_AFTER: Duration = Duration::from_secs(2);
-const KILL_WITHIN: Duration = Duration::from_secs(15);
+const RETIRING_FILE: &str = "retiring";
+const RECHECK_DELAY: Duration = Duration::from_secs(2);
+const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The error that stops the old agent, which must then restart as the new one.
 #[derive(Debug, thiserror::Error)]
@@ -32,8 +32,8 @@ pub struct Replaced;
 
 fn candidate(state: &ClusterState, member: &Member) -> Candidate {
     let old = state.member_named(&member.name);
-    let reports = member.report_age_ms.is_some_and(|age| age < 2_000);
-    let works = match member.kind.as_str() {
+    let is_reporting = member.report_age_ms.is_some_and(|age| age < 2_000);
+    let is_working = match member.kind.as_str() {
         "witness" => true,
         _ if member.holder => member.gate_open == Some(true),
         // A delayed standby does not stream until its replay has caught up, and a fenced node runs no server.
@@ -47,7 +47,7 @@ fn candidate(state: &ClusterState, member: &Member) -> Candidate {
         name: member.name.clone(),
         is_primary: member.holder,
         has_moved: old.is_none_or(|(_, old)| old.peer == member.peer),
-        is_healthy: reports && works,
+        is_healthy: is_reporting && is_working,
     }
 }
 
@@ -58,15 +58,15 @@ impl Upgrades {
             return false;
         }
         // The last report of a node that has just moved can precede its restart.
-        tokio::time::sleep(CONFIRM_AFTER).await;
+        tokio::time::sleep(RECHECK_DELAY).await;
         self.seems_next_to_move(state, upgrade).await
     }
 
     async fn seems_next_to_move(&self, state: &ClusterState, upgrade: &Upgrade) -> bool {
-        if !upgrade.options.replaces || upgrade.new_side().refused.is_some() {
+        if !upgrade.options.replaces || upgrade.new_cluster_admission().refused.is_some() {
             return false;
         }
-        let Ok(cluster) = new_cluster(self, state, upgrade).await else {
+        let Ok(cluster) = fetch_new_cluster(self, state, upgrade).await else {
             return false;
         };
         let members: Vec<_> = cluster.members.iter().map(|it| candidate(state, it)).collect();
@@ -87,9 +87,9 @@ impl Upgrades {
 
     /// Commits the move. The new agent and its server must have stopped.
     pub(super) async fn record_move(&self, upgrade: &Upgrade) -> Result<(), String> {
-        let (config, places) = (self.file.config.clone(), self.file.places(upgrade.to));
+        let (config, paths) = (self.file.config.clone(), self.file.paths(upgrade.to));
         let bin_dir = match config.postgres {
-            Some(_) => Some(programs_of(upgrade.bin_dir.as_deref(), upgrade.to).await?),
+            Some(_) => Some(find_bin_dir(upgrade.bin_dir.as_deref(), upgrade.to).await?),
             None => None,
         };
         let offset = upgrade.port_offset;
@@ -97,15 +97,15 @@ impl Upgrades {
             let state_dir = &config.node.state_dir;
             if let Some(postgres) = &config.postgres {
                 let port = postgres.listen.port().saturating_add(offset);
-                remove_kernel_lease(SocketAddr::new(postgres.listen.ip(), port), &places.state_dir);
+                remove_kernel_lease(SocketAddr::new(postgres.listen.ip(), port), &paths.state_dir);
                 durable::replace(
-                    &state_dir.join(RETIRING),
+                    &state_dir.join(RETIRING_FILE),
                     postgres.data_dir.as_os_str().as_bytes(),
                 )?;
             }
             let successor = Successor {
-                state_dir: places.state_dir,
-                data_dir: places.data_dir,
+                state_dir: paths.state_dir,
+                data_dir: paths.data_dir,
                 bin_dir,
             };
             successor.write(state_dir)
@@ -124,19 +124,19 @@ pub fn retire_old_server(loaded: &Loaded) -> anyhow::Result<()> {
     let (Some(state_dir), Some(postgres)) = (&loaded.replaced, &config.postgres) else {
         return Ok(());
     };
-    let marker = state_dir.join(RETIRING);
+    let marker = state_dir.join(RETIRING_FILE);
     if !marker.exists() {
         return Ok(());
     }
     let data_dir = limits::read_to_string(&marker)
         .with_context(|| format!("could not read \"{}\"", marker.display()))?;
-    TreeKiller::of(
+    TreeKiller::for_server(
         &config.cluster.name,
         &config.node.name,
         Path::new(&data_dir),
         state_dir,
     )
-    .kill(KILL_WITHIN)
+    .kill(KILL_TIMEOUT)
     .context("could not stop the old version's server")?;
     remove_kernel_lease(postgres.listen, state_dir);
     tracing::info!(

@@ -1,27 +1,27 @@
 //! Copies roles, databases and schemas with the new version's `pg_dump`, `pg_dumpall` and `psql`.
 
 use super::check_queries::CHECKS;
-use super::link::text;
-use super::primary::{Primary, asked};
+use super::replication::query_text;
+use super::primary::{Primary, query_without_timeout};
 use super::wal_marker;
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use agent_postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal, while_program_works};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
-const WITHIN: Duration = Duration::from_secs(30);
+const SQL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a dump or a load may go without progress.
-const PROGRAM_STALL: Duration = Duration::from_secs(1_800);
+const PROGRAM_STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// The SQLSTATEs for an object, database or schema that already exists.
-const THERE_ALREADY: [&str; 3] = ["42710", "42P04", "42P06"];
+const DUPLICATE_SQLSTATES: [&str; 3] = ["42710", "42P04", "42P06"];
 /// The schema of the upgrade's own objects, in each database of both clusters.
-pub(super) const OWN_SCHEMA: &str = "pgctl_upgrade";
+pub(super) const UPGRADE_SCHEMA: &str = "pgctl_upgrade";
 
 /// Excludes the tables that each cluster's agents maintain themselves. The rest of the `pgctl` schema is the ledger of
 /// rollouts.
-const HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|pulse|pulse_unix_us)";
+const EXCLUDE_HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|pulse|pulse_unix_us)";
 
 /// A database of the old cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(super) struct Database {
 /// Lists the databases that are replicated.
 pub(super) async fn databases(old: &Session) -> Result<Vec<Database>, String> {
     let sql = "SELECT datname, oid FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
-    let rows = old.rows("list the databases", sql, WITHIN).await;
+    let rows = old.rows("list the databases", sql, SQL_TIMEOUT).await;
     let rows = rows.map_err(|error| error.to_string())?;
     let read = |row: Vec<Option<String>>| {
         let [name, oid] = <[Option<String>; 2]>::try_from(row).ok()?;
@@ -49,13 +49,13 @@ pub(super) async fn databases(old: &Session) -> Result<Vec<Database>, String> {
 /// Creates the upgrade's objects in a database: a marker that shows the subscriber's progress, and event triggers that
 /// reject schema changes, which logical replication does not copy.
 pub(super) async fn prepare(session: &Session, system_id: &str, to: u32, level: u64) -> Result<(), String> {
-    let there = format!(
+    let exists = format!(
         "SELECT 1 FROM pg_namespace WHERE nspname = {}",
-        sql_literal(OWN_SCHEMA)
+        sql_literal(UPGRADE_SCHEMA)
     );
-    let doing = "prepare a database for the upgrade";
+    let action = "prepare a database for the upgrade";
     let found = session
-        .text(doing, &there, WITHIN)
+        .text(action, &exists, SQL_TIMEOUT)
         .await
         .map_err(|error| error.to_string())?;
     if found.is_some() {
@@ -63,18 +63,18 @@ pub(super) async fn prepare(session: &Session, system_id: &str, to: u32, level: 
     }
     require_replica_identities(session, to).await?;
     // The event triggers prevent new publications from here on.
-    let published = text(session, doing, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
+    let published = query_text(session, action, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
     let marker = match published {
-        Some(_) if level >= wal_marker::LEVEL => MARKER_SEQUENCE.to_owned(),
-        _ => format!("{MARKER_TABLE} INSERT INTO {OWN_SCHEMA}.mark VALUES (1, 0), (2, 0);"),
+        Some(_) if level >= wal_marker::MIN_FEATURE_LEVEL => MARKER_SEQUENCE.to_owned(),
+        _ => format!("{MARKER_TABLE} INSERT INTO {UPGRADE_SCHEMA}.mark VALUES (1, 0), (2, 0);"),
     };
     let sql = format!(
-        "BEGIN; CREATE SCHEMA {OWN_SCHEMA}; {marker} \
-         CREATE VIEW {OWN_SCHEMA}.other_side AS SELECT {}::text AS system_id; {FREEZE} COMMIT",
+        "BEGIN; CREATE SCHEMA {UPGRADE_SCHEMA}; {marker} \
+         CREATE VIEW {UPGRADE_SCHEMA}.other_side AS SELECT {}::text AS system_id; {FREEZE_SCHEMA_SQL} COMMIT",
         sql_literal(system_id)
     );
     session
-        .execute(doing, &sql, WITHIN)
+        .execute(action, &sql, SQL_TIMEOUT)
         .await
         .map_err(|error| error.to_string())
 }
@@ -87,8 +87,8 @@ pub(super) async fn require_replica_identities(session: &Session, to: u32) -> Re
             "SELECT format('%s in database %I', found, current_database()) FROM ({}) checked (found) LIMIT 1",
             check.sql.replace("$TO", &to.to_string())
         );
-        if let Some(table) = text(session, "check the replica identities", &sql).await? {
-            return Err(format!("cannot replicate table {table}. {}", check.next));
+        if let Some(table) = query_text(session, "check the replica identities", &sql).await? {
+            return Err(format!("cannot replicate table {table}. {}", check.hint));
         }
     }
     Ok(())
@@ -100,7 +100,7 @@ const MARKER_SEQUENCE: &str = "CREATE SEQUENCE pgctl_upgrade.mark;";
 
 /// Creates the event triggers that reject schema changes. The agents' sessions are exempt, because they maintain their
 /// roles and tables at each promotion. Rollouts are not.
-const FREEZE: &str = r"
+const FREEZE_SCHEMA_SQL: &str = r"
 CREATE FUNCTION pgctl_upgrade.freeze() RETURNS event_trigger LANGUAGE plpgsql AS $$
 DECLARE
     what text;
@@ -131,21 +131,21 @@ ALTER EVENT TRIGGER pgctl_upgrade_drop ENABLE ALWAYS;
 ";
 
 /// The new version's client programs, run as the server's OS user.
-pub(super) struct Programs<'a> {
+pub(super) struct ClientPrograms<'a> {
     pub server: &'a Instance,
-    pub folder: &'a Path,
+    pub bin_dir: &'a Path,
 }
 
-impl Programs<'_> {
+impl ClientPrograms<'_> {
     /// Copies roles, their settings and memberships, and tablespaces. Idempotent.
-    async fn carry_globals(&self, old: &Primary, new: &Primary) -> Result<(), String> {
+    async fn copy_globals(&self, old: &Primary, new: &Primary) -> Result<(), String> {
         let dump = self
             .run("pg_dumpall", &["--globals-only"], old, "postgres", None)
             .await?;
         let kept: String = dump
             .stdout
             .lines()
-            .filter(|line| !is_of_the_agents(line))
+            .filter(|line| !defines_agent_role(line))
             .flat_map(|line| [line, "\n"])
             .collect();
         let done = self
@@ -157,11 +157,11 @@ impl Programs<'_> {
                 Some(kept),
             )
             .await?;
-        let trouble = done.stderr.lines().find(|line| {
+        let unexpected_error = done.stderr.lines().find(|line| {
             line.split_once("ERROR:  ")
-                .is_some_and(|(_, said)| !THERE_ALREADY.iter().any(|code| said.starts_with(code)))
+                .is_some_and(|(_, message)| !DUPLICATE_SQLSTATES.iter().any(|code| message.starts_with(code)))
         });
-        match trouble {
+        match unexpected_error {
             Some(line) => Err(format!(
                 "could not create a role or tablespace on the new cluster: {line}"
             )),
@@ -171,44 +171,44 @@ impl Programs<'_> {
 
     /// Copies a database with its settings and schema. The schema is loaded in one transaction, so it is complete if
     /// the upgrade's schema exists.
-    pub async fn carry_schema(
+    pub async fn copy_schema(
         &self,
         old: &Primary,
         new: &Primary,
         database: &Database,
     ) -> Result<(), String> {
-        let at_home = new.open("postgres").await?;
-        let doing = "check for a database on the new cluster";
+        let admin_session = new.open("postgres").await?;
+        let action = "check for a database on the new cluster";
         let name = sql_literal(&database.name);
-        let there = format!("SELECT 1 FROM pg_database WHERE datname = {name}");
-        let there = at_home
-            .text(doing, &there, WITHIN)
+        let exists = format!("SELECT 1 FROM pg_database WHERE datname = {name}");
+        let exists = admin_session
+            .text(action, &exists, SQL_TIMEOUT)
             .await
             .map_err(|error| error.to_string())?;
-        if there.is_some() {
+        if exists.is_some() {
             let session = new.open(&database.name).await?;
-            let whole = format!(
+            let complete = format!(
                 "SELECT 1 FROM pg_namespace WHERE nspname = {}",
-                sql_literal(OWN_SCHEMA)
+                sql_literal(UPGRADE_SCHEMA)
             );
-            let whole = session.text(doing, &whole, WITHIN).await;
-            if whole.map_err(|error| error.to_string())?.is_some() {
+            let complete = session.text(action, &complete, SQL_TIMEOUT).await;
+            if complete.map_err(|error| error.to_string())?.is_some() {
                 return Ok(());
             }
         }
-        self.carry_globals(old, new).await?;
-        let exclude = format!("--exclude-schema={OWN_SCHEMA}");
+        self.copy_globals(old, new).await?;
+        let exclude = format!("--exclude-schema={UPGRADE_SCHEMA}");
         let arguments = [
             "--schema-only",
             "--create",
             "--no-subscriptions",
-            HEARTBEAT,
+            EXCLUDE_HEARTBEAT,
             &exclude,
         ];
         let dump = self.run("pg_dump", &arguments, old, &database.name, None).await?;
         let (create, schema) =
             split_at_connect(&dump.stdout).ok_or("the output of pg_dump contains no \\connect command")?;
-        if there.is_none() {
+        if exists.is_none() {
             self.run(
                 "psql",
                 &["-X", "-q", "-v", "ON_ERROR_STOP=1"],
@@ -219,13 +219,13 @@ impl Programs<'_> {
             .await?;
         }
         let sql = "SELECT DISTINCT name FROM pg_available_extension_versions WHERE schema IS NOT NULL";
-        let rows = at_home.rows("list extensions", sql, WITHIN).await;
+        let rows = admin_session.rows("list extensions", sql, SQL_TIMEOUT).await;
         let rows = rows.map_err(|error| error.to_string())?;
-        let at_home_in_one: Vec<String> = rows
+        let fixed_schema_extensions: Vec<String> = rows
             .into_iter()
             .filter_map(|row| row.into_iter().next()?)
             .collect();
-        let schema = where_they_belong(&without_own_objects(&schema), &at_home_in_one);
+        let schema = omit_fixed_extension_schemas(&without_upgrade_objects(&schema), &fixed_schema_extensions);
         let schema = tolerate_missing_functions(&schema).replacen(
             "\nCREATE SCHEMA pgctl;\n",
             "\nCREATE SCHEMA IF NOT EXISTS pgctl;\n",
@@ -235,9 +235,9 @@ impl Programs<'_> {
             true => MARKER_SEQUENCE,
             false => MARKER_TABLE,
         };
-        let whole = format!("{schema}\nCREATE SCHEMA {OWN_SCHEMA}; {marker} {FREEZE}");
+        let complete = format!("{schema}\nCREATE SCHEMA {UPGRADE_SCHEMA}; {marker} {FREEZE_SCHEMA_SQL}");
         let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1", "--single-transaction"];
-        self.run("psql", &arguments, new, &database.name, Some(whole))
+        self.run("psql", &arguments, new, &database.name, Some(complete))
             .await?;
         Ok(())
     }
@@ -266,9 +266,9 @@ impl Programs<'_> {
         server: &Primary,
         database: &str,
         input: Option<String>,
-    ) -> Result<Said, String> {
-        let path = self.folder.join(program);
-        let (conninfo, password) = server.for_programs(database, self.server.superuser());
+    ) -> Result<ProgramOutput, String> {
+        let path = self.bin_dir.join(program);
+        let (conninfo, password) = server.program_conninfo(database, self.server.superuser());
         let mut command = self.server.program_command(&path);
         command
             .args(arguments)
@@ -294,10 +294,10 @@ impl Programs<'_> {
                 let _ = stdin.write_all(&bytes).await;
             }
         };
-        let ended = async { tokio::join!(write, child.wait_with_output()).1 };
-        let done = while_program_works(pid, PROGRAM_STALL, Box::pin(ended))
+        let finished = async { tokio::join!(write, child.wait_with_output()).1 };
+        let done = while_program_works(pid, PROGRAM_STALL_TIMEOUT, Box::pin(finished))
             .await
-            .ok_or_else(|| format!("{program} made no progress for {}", Span(PROGRAM_STALL)))?
+            .ok_or_else(|| format!("{program} made no progress for {}", HumanDuration(PROGRAM_STALL_TIMEOUT)))?
             .map_err(|error| format!("{program}: {error}"))?;
         let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
         if !done.status.success() {
@@ -307,21 +307,21 @@ impl Programs<'_> {
                 stderr.trim()
             ));
         }
-        Ok(Said {
+        Ok(ProgramOutput {
             stdout: done.stdout.into_iter().map(char::from).collect(),
             stderr,
         })
     }
 }
 
-struct Said {
+struct ProgramOutput {
     stdout: String,
     stderr: String,
 }
 
 /// Returns whether `line` creates or alters one of the agents' roles. The new cluster has its own, with other
 /// passwords.
-fn is_of_the_agents(line: &str) -> bool {
+fn defines_agent_role(line: &str) -> bool {
     let roles = ["pgctl_replication", "pgctl_rewind", UPGRADE_ROLE];
     let verbs = ["CREATE ROLE ", "ALTER ROLE "];
     verbs
@@ -357,7 +357,7 @@ fn split_at_connect(dump: &str) -> Option<(&str, String)> {
 
 /// Prefixes of the dumped statements for the upgrade's objects outside its schema. These are created separately on the
 /// new cluster.
-const OWN_STATEMENTS: [&str; 4] = [
+const UPGRADE_STATEMENTS: [&str; 4] = [
     "CREATE EVENT TRIGGER pgctl_upgrade_",
     "ALTER EVENT TRIGGER pgctl_upgrade_",
     "CREATE PUBLICATION pgctl_upgrade ",
@@ -366,13 +366,13 @@ const OWN_STATEMENTS: [&str; 4] = [
 
 /// Removes `WITH SCHEMA` for extensions that require a fixed schema, so that the server chooses it. The schema can
 /// differ between versions, as with `pg_cron`.
-fn where_they_belong(schema: &str, in_one: &[String]) -> String {
+fn omit_fixed_extension_schemas(schema: &str, fixed_schema: &[String]) -> String {
     let lines = schema.split_inclusive('\n').map(|line| {
-        let made = line.strip_prefix("CREATE EXTENSION IF NOT EXISTS ");
-        let name = made
+        let definition = line.strip_prefix("CREATE EXTENSION IF NOT EXISTS ");
+        let name = definition
             .and_then(|rest| rest.split_once(" WITH SCHEMA "))
             .map(|(name, _)| name);
-        match name.filter(|name| in_one.iter().any(|one| quote_name(one) == **name || one == name)) {
+        match name.filter(|name| fixed_schema.iter().any(|extension| quote_name(extension) == **name || extension == name)) {
             Some(name) => format!("CREATE EXTENSION IF NOT EXISTS {name};\n"),
             None => line.to_owned(),
         }
@@ -397,11 +397,11 @@ fn tolerate_missing_functions(schema: &str) -> String {
     lines.collect()
 }
 
-fn without_own_objects(schema: &str) -> String {
+fn without_upgrade_objects(schema: &str) -> String {
     let mut kept = String::with_capacity(schema.len());
     let mut inside = false;
     for line in schema.split_inclusive('\n') {
-        inside |= OWN_STATEMENTS.iter().any(|own| line.starts_with(own));
+        inside |= UPGRADE_STATEMENTS.iter().any(|own| line.starts_with(own));
         if !inside {
             kept.push_str(line);
         }
@@ -414,20 +414,20 @@ fn without_own_objects(schema: &str) -> String {
 /// not be updated, and stays at its version.
 pub(super) async fn update_extensions(new: &Primary, databases: &[Database]) -> Result<Vec<String>, String> {
     let outdated = "SELECT quote_ident(name) FROM pg_available_extensions WHERE installed_version <> default_version ORDER BY name";
-    let mut left = Vec::new();
+    let mut failures = Vec::new();
     for database in databases {
         let session = new.open(&database.name).await?;
-        for name in asked(&session, outdated).await?.into_iter().flatten().flatten() {
+        for name in query_without_timeout(&session, outdated).await?.into_iter().flatten().flatten() {
             // New members belong to the user that runs the script, and PostgreSQL records that user in their privileges.
             let update = format!(
                 "SELECT set_config('role', rolname, true) FROM pg_roles WHERE oid = 10; ALTER EXTENSION {name} UPDATE"
             );
             if let Err(error) = new.run_long(&session, &update).await {
-                left.push(format!("{name} in {}: {error}", database.name));
+                failures.push(format!("{name} in {}: {error}", database.name));
             }
         }
     }
-    Ok(left)
+    Ok(failures)
 }
 
 #[cfg(test)]
@@ -435,20 +435,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_upgrades_own_triggers_are_not_carried_over() {
+    fn omits_the_upgrades_own_objects() {
         let dump = "CREATE EVENT TRIGGER mine ON sql_drop\n   EXECUTE FUNCTION f();\n\
                     CREATE EVENT TRIGGER pgctl_upgrade_drop ON sql_drop\n   EXECUTE FUNCTION pgctl_upgrade.freeze();\n\
                     ALTER PUBLICATION pgctl_upgrade OWNER TO postgres;\nSELECT 1;\n";
         let kept = "CREATE EVENT TRIGGER mine ON sql_drop\n   EXECUTE FUNCTION f();\nSELECT 1;\n";
-        assert_eq!(without_own_objects(dump), kept);
+        assert_eq!(without_upgrade_objects(dump), kept);
     }
 
     #[test]
-    fn an_extension_goes_where_its_new_version_has_to_be() {
+    fn omits_schema_of_fixed_schema_extensions() {
         let dump = "CREATE EXTENSION IF NOT EXISTS pg_cron WITH SCHEMA public;\n\
                     CREATE EXTENSION IF NOT EXISTS hstore WITH SCHEMA app;\n";
         let moved = "CREATE EXTENSION IF NOT EXISTS pg_cron;\nCREATE EXTENSION IF NOT EXISTS hstore WITH SCHEMA app;\n";
-        assert_eq!(where_they_belong(dump, &["pg_cron".to_owned()]), moved);
+        assert_eq!(omit_fixed_extension_schemas(dump, &["pg_cron".to_owned()]), moved);
     }
 
     #[test]
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dump_is_cut_where_it_enters_its_database() {
+    fn splits_dump_at_connect() {
         let dump = "CREATE DATABASE app;\n\\unrestrict x\n\\connect app\n\\restrict x\nCREATE TABLE a ();\n";
         let (create, schema) = split_at_connect(dump).expect("it has one");
         assert_eq!(create, "CREATE DATABASE app;\n\\unrestrict x\n");
@@ -482,20 +482,20 @@ mod tests {
     }
 
     #[test]
-    fn the_agents_roles_stay_what_they_are_on_each_side() {
+    fn recognizes_the_agents_roles() {
         for line in [
             "CREATE ROLE pgctl_replication;",
             "ALTER ROLE pgctl_replication WITH NOSUPERUSER PASSWORD 'x';",
             "ALTER ROLE \"pgctl_rewind\" SET a TO b;",
         ] {
-            assert!(is_of_the_agents(line), "{line}");
+            assert!(defines_agent_role(line), "{line}");
         }
         for line in [
             "CREATE ROLE pgctl_replication2;",
             "CREATE ROLE app;",
             "GRANT pgctl_rewind TO app;",
         ] {
-            assert!(!is_of_the_agents(line), "{line}");
+            assert!(!defines_agent_role(line), "{line}");
         }
     }
 }

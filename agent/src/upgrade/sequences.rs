@@ -1,13 +1,13 @@
 //! Copies the values of sequences, which logical replication ignores. Time and memory are linear in their number.
 
-use super::primary::{asked, pairs};
+use super::primary::{query_without_timeout, query_pairs};
 use agent_postgres::{Session, sql_literal};
 use futures::future::try_join_all;
 
 /// Each sequence stays locked until its transaction ends, and the lock table is small.
-const BATCH: usize = 500;
+const BATCH_SIZE: usize = 500;
 
-const LIST: &str = "SELECT c.oid, format('%I.%I', n.nspname, c.relname) \
+const LIST_SQL: &str = "SELECT c.oid, format('%I.%I', n.nspname, c.relname) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' AND n.nspname NOT IN ('pgctl', 'pgctl_upgrade') \
     AND (NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e') \
@@ -34,7 +34,7 @@ pub(super) struct Sequences(Vec<Sequence>);
 impl Sequences {
     /// Copies every value, so that only those that change afterward are written while clients wait.
     pub async fn prepare(from: &Session, to: &Session) -> Result<Sequences, String> {
-        let listed = pairs(from, LIST).await?.into_iter();
+        let listed = query_pairs(from, LIST_SQL).await?.into_iter();
         let mut all: Vec<_> = listed
             .map(|(oid, name)| Sequence {
                 oid,
@@ -42,7 +42,7 @@ impl Sequences {
                 copied: None,
             })
             .collect();
-        for batch in all.chunks_mut(BATCH) {
+        for batch in all.chunks_mut(BATCH_SIZE) {
             let values = copy(batch, from, to).await?;
             for (sequence, value) in batch.iter_mut().zip(values) {
                 sequence.copied = Some(value);
@@ -52,7 +52,7 @@ impl Sequences {
     }
 
     pub async fn copy_changes(&self, from: &Session, to: &Session) -> Result<(), String> {
-        let batches = self.0.chunks(BATCH).map(|batch| copy(batch, from, to));
+        let batches = self.0.chunks(BATCH_SIZE).map(|batch| copy(batch, from, to));
         try_join_all(batches).await.map(drop)
     }
 }
@@ -77,7 +77,7 @@ async fn copy(batch: &[Sequence], from: &Session, to: &Session) -> Result<Vec<Va
         let rows = rows.join(",");
         let sql =
             format!("SELECT count(pg_catalog.setval(n::regclass, v, c)) FROM (VALUES {rows}) t (n, v, c)");
-        asked(to, &sql).await?;
+        query_without_timeout(to, &sql).await?;
     }
     Ok(values)
 }
@@ -88,7 +88,7 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> 
         "SELECT pg_catalog.pg_sequence_last_value(id) FROM unnest('{{{}}}'::oid[]) WITH ORDINALITY s (id, n) ORDER BY n",
         oids.join(",")
     );
-    let called: Vec<Option<String>> = asked(from, &sql).await?.into_iter().flatten().collect();
+    let called: Vec<Option<String>> = query_without_timeout(from, &sql).await?.into_iter().flatten().collect();
     if called.len() != batch.len() {
         return Err(UNREADABLE.to_owned());
     }
@@ -99,7 +99,7 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> 
         .collect();
     let mut unused = match statements.is_empty() {
         true => Vec::new().into_iter(),
-        false => asked(from, &statements.join(";")).await?.into_iter(),
+        false => query_without_timeout(from, &statements.join(";")).await?.into_iter(),
     };
     let value = |last: Option<String>| {
         let [last, is_called] = match last {

@@ -1,18 +1,18 @@
 //! The gRPC services for upgrades: one for `pgctl`, and one between the agents of the two clusters.
 
-use super::node_file::{further, new_name};
+use super::node_file::{with_port_offset, new_cluster_name};
 use super::preflight::{PassedPlan, reject_blocked};
 use super::primary::{Primary, connect};
-use super::transfer_mode::transfer;
-use super::{PROPOSE_WITHIN, Upgrades, checks, compare, new_side};
+use super::transfer_mode::parse_transfer;
+use super::{PROPOSAL_TIMEOUT, Upgrades, checks, compare, new_agent};
 use agent_core::cluster::{
-    Admission, ClusterState, Command, FEATURE_LEVEL, Predecessor, ProcedureKind, Rejected, Transfer,
-    UPGRADE_GATE_LEVEL, UPGRADE_LEVEL, Upgrade, UpgradeAct, UpgradeOptions, UpgradeOrder, UpgradeUpdate,
+    ClientAdmission, ClusterState, Command, FEATURE_LEVEL, Predecessor, ProcedureKind, Rejected, TransferMode,
+    UPGRADE_GATE_LEVEL, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeOptions, UpgradeRequest, UpgradeUpdate,
 };
 use agent_core::ids::RequestId;
 use agent_core::redact;
 use agent_ports::ProposeError;
-use agent_ports::refusal::{refuse, request_id};
+use agent_ports::grpc_error::{refuse, request_id};
 use agent_ports::wall_time::stamp;
 use proto::upgrade as wire;
 use proto::upgrade::clients_client::ClientsClient;
@@ -26,7 +26,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 /// How long the server may take to apply new `pg_hba.conf` entries.
-const IN_FORCE_WITHIN: Duration = Duration::from_secs(6);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL: Duration = Duration::from_millis(1);
 /// The maximum length of a cluster name.
 const NAME_MAX: usize = 60;
@@ -35,28 +35,28 @@ const MAX_ACCEPTED: usize = 100;
 /// Serves `pgctl` on any node, and the other cluster's agents on a primary.
 #[derive(Clone)]
 pub struct UpgradeService {
-    room: Arc<Upgrades>,
-    passed: Arc<PassedPlan>,
+    upgrades: Arc<Upgrades>,
+    passed_plan: Arc<PassedPlan>,
 }
 
 impl UpgradeService {
     /// Creates both gRPC services.
     #[must_use]
-    pub fn servers(room: Arc<Upgrades>) -> (UpgradeServer<UpgradeService>, ClientsServer<UpgradeService>) {
+    pub fn servers(upgrades: Arc<Upgrades>) -> (UpgradeServer<UpgradeService>, ClientsServer<UpgradeService>) {
         let service = UpgradeService {
-            room,
-            passed: Arc::default(),
+            upgrades,
+            passed_plan: Arc::default(),
         };
         (UpgradeServer::new(service.clone()), ClientsServer::new(service))
     }
 
-    async fn propose(&self, request: RequestId, act: UpgradeAct) -> Result<(), Status> {
-        self.room.propose(Some(request), act).await.map_err(of_propose)
+    async fn propose(&self, request: RequestId, upgrade_command: UpgradeCommand) -> Result<(), Status> {
+        self.upgrades.propose(Some(request), upgrade_command).await.map_err(propose_error_status)
     }
 
     /// Fails unless every agent understands upgrade commands. Older agents could not apply them from the log.
-    fn all_know_upgrades(&self) -> Result<(), Status> {
-        let level = self.room.consensus.state().level;
+    fn require_upgrade_level(&self) -> Result<(), Status> {
+        let level = self.upgrades.consensus.state().level;
         if level >= UPGRADE_LEVEL {
             return Ok(());
         }
@@ -87,8 +87,8 @@ impl UpgradeService {
                 "Omit --rehearse.",
             ));
         }
-        let transfer = transfer(&pg_upgrade, to, &self.room.consensus.state())?;
-        let server = self.room.server.as_ref().ok_or_else(|| {
+        let transfer = parse_transfer(&pg_upgrade, to, &self.upgrades.consensus.state())?;
+        let server = self.upgrades.server.as_ref().ok_or_else(|| {
             // `Unavailable` makes the client try another agent.
             refuse(
                 Code::Unavailable,
@@ -97,8 +97,8 @@ impl UpgradeService {
                 "Connect to the agent of a data node.",
             )
         })?;
-        let state = self.room.consensus.state();
-        let node = state.name_of(self.room.consensus.node_id());
+        let state = self.upgrades.consensus.state();
+        let node = state.name_of(self.upgrades.consensus.node_id());
         let bin_dir = if is_admin || bin_dir.is_empty() {
             bin_dir
         } else {
@@ -111,7 +111,7 @@ impl UpgradeService {
             Some(bin_dir.as_str()).filter(|dir| !dir.is_empty()),
             transfer,
             copies_files,
-            &(self.room.reports)(),
+            &(self.upgrades.reports)(),
         )
         .await;
         let mut reply = reply.map_err(|why| {
@@ -122,18 +122,18 @@ impl UpgradeService {
                 "Use `pgctl list` to find a node with a running server.",
             )
         })?;
-        reply.checks.push(checks::free_places(&self.room.file.places(to)));
+        reply.checks.push(checks::check_unused_paths(&self.upgrades.file.paths(to)));
         if rehearse {
             let bin_dir = Some(bin_dir).filter(|dir| !dir.is_empty());
-            let least = reply.parameters.clone().into_iter().collect();
+            let minimums = reply.parameters.clone().into_iter().collect();
             reply
                 .checks
-                .push(self.room.clone().rehearse(to, bin_dir, least).await);
+                .push(self.upgrades.clone().rehearse(to, bin_dir, minimums).await);
         }
         Ok(wire::PlanReply {
             node,
             server_version: server.version_num(),
-            has_repository: !self.room.file.config.repositories.is_empty(),
+            has_repository: !self.upgrades.file.config.repositories.is_empty(),
             ..reply
         })
     }
@@ -144,11 +144,11 @@ impl UpgradeService {
         state: &ClusterState,
         request: wire::PlanRequest,
     ) -> Result<wire::PlanReply, Status> {
-        if let Some(reply) = self.passed.take(&request) {
+        if let Some(reply) = self.passed_plan.take(&request) {
             return Ok(reply);
         }
         let primary = state.holder.and_then(|holder| state.members.get(&holder));
-        let reply = match (&self.room.server, primary) {
+        let reply = match (&self.upgrades.server, primary) {
             (None, Some(primary)) => {
                 let unreachable = |why| {
                     refuse(
@@ -158,7 +158,7 @@ impl UpgradeService {
                         "Connect to the agent of a data node.",
                     )
                 };
-                let channel = connect(&self.room, &primary.peer).await.map_err(unreachable)?;
+                let channel = connect(&self.upgrades, &primary.peer).await.map_err(unreachable)?;
                 UpgradeClient::new(channel).plan(request).await?.into_inner()
             }
             _ => self.check(request, true).await?,
@@ -167,22 +167,22 @@ impl UpgradeService {
     }
 
     fn status(&self) -> wire::Status {
-        let state = self.room.consensus.state();
+        let state = self.upgrades.consensus.state();
         wire::Status {
-            upgrade: state.upgrade.as_ref().map(|upgrade| self.shown(&state, upgrade)),
+            upgrade: state.upgrade.as_ref().map(|upgrade| self.to_proto(&state, upgrade)),
         }
     }
 
-    fn shown(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
-        let moved = |address: &String| further(address, upgrade.port_offset).ok();
+    fn to_proto(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
+        let moved = |address: &String| with_port_offset(address, upgrade.port_offset).ok();
         let order = upgrade.order.map_or("", |order| match order {
-            UpgradeOrder::Cutover => "cutover",
-            UpgradeOrder::Rollback => "rollback",
-            UpgradeOrder::Abort => "abort",
-            UpgradeOrder::Finish => "finish",
-            UpgradeOrder::Pause | UpgradeOrder::Resume => "",
+            UpgradeRequest::Cutover => "cutover",
+            UpgradeRequest::Rollback => "rollback",
+            UpgradeRequest::Abort => "abort",
+            UpgradeRequest::Finish => "finish",
+            UpgradeRequest::Pause | UpgradeRequest::Resume => "",
         });
-        let folder = self.room.file.places(upgrade.to).state_dir;
+        let state_dir = self.upgrades.file.paths(upgrade.to).state_dir;
         let health = upgrade.current_health().cloned().unwrap_or_default();
         wire::UpgradeState {
             id: upgrade.id.0.clone(),
@@ -204,8 +204,8 @@ impl UpgradeService {
                 .data_members()
                 .filter_map(|(_, member)| moved(&member.postgres))
                 .collect(),
-            node_file: folder.join(new_side::FILE).display().to_string(),
-            pg_upgrade: upgrade.transfer.map_or("", Transfer::name).to_owned(),
+            node_file: state_dir.join(new_agent::CONFIG_FILE).display().to_string(),
+            pg_upgrade: upgrade.transfer.map_or("", TransferMode::name).to_owned(),
             copies_files: upgrade.copies_files,
             replace: upgrade.options.replaces,
             lag_bytes: health.lag_bytes,
@@ -216,20 +216,20 @@ impl UpgradeService {
         }
     }
 
-    /// Waits until the local state satisfies `there`. A follower applies a commit slightly later than the leader.
-    async fn seen_here(&self, there: impl Fn(&ClusterState) -> bool) {
-        let mut states = self.room.consensus.watch();
-        let _ = tokio::time::timeout(PROPOSE_WITHIN, states.wait_for(|state| there(state))).await;
+    /// Waits until the local state satisfies `condition`. A follower applies a commit slightly later than the leader.
+    async fn wait_until_applied(&self, condition: impl Fn(&ClusterState) -> bool) {
+        let mut states = self.upgrades.consensus.watch();
+        let _ = tokio::time::timeout(PROPOSAL_TIMEOUT, states.wait_for(|state| condition(state))).await;
     }
 }
 
 #[tonic::async_trait]
 impl Wire for UpgradeService {
     async fn plan(&self, request: Request<wire::PlanRequest>) -> Result<Response<wire::PlanReply>, Status> {
-        let is_admin = agent_ports::links::Visitor::is_admin(&request);
+        let is_admin = agent_ports::connections::ClientIdentity::is_admin(&request);
         let request = request.into_inner();
         let reply = self.check(request.clone(), is_admin).await?;
-        self.passed.remember(request, &reply);
+        self.passed_plan.remember(request, &reply);
         Ok(Response::new(reply))
     }
 
@@ -245,15 +245,15 @@ impl Wire for UpgradeService {
             preview_role,
             ..
         } = request.into_inner();
-        let transfer = transfer(&pg_upgrade, to, &self.room.consensus.state())?;
+        let transfer = parse_transfer(&pg_upgrade, to, &self.upgrades.consensus.state())?;
         let request = request_id(request)?;
-        self.all_know_upgrades()?;
-        let state = self.room.consensus.state();
-        let bad =
-            |id: &str, message: String, next: &str| Err(refuse(Code::InvalidArgument, id, message, next));
-        let name = new_name(&state, to, replace);
+        self.require_upgrade_level()?;
+        let state = self.upgrades.consensus.state();
+        let invalid =
+            |id: &str, message: String, hint: &str| Err(refuse(Code::InvalidArgument, id, message, hint));
+        let name = new_cluster_name(&state, to, replace);
         if name.len() > NAME_MAX {
-            return bad(
+            return invalid(
                 "name-too-long",
                 format!("the new cluster's name \"{name}\" would exceed {NAME_MAX} characters"),
                 "Rename the cluster first.",
@@ -261,7 +261,7 @@ impl Wire for UpgradeService {
         }
         let offset = u16::try_from(port_offset).ok().filter(|offset| *offset > 0);
         let Some(port_offset) = offset else {
-            return bad(
+            return invalid(
                 "bad-port-offset",
                 format!("invalid port offset: {port_offset}"),
                 "Specify a --port-offset of at least 1 that results in valid ports.",
@@ -270,9 +270,9 @@ impl Wire for UpgradeService {
         for member in state.members.values() {
             for address in [&member.peer, &member.http, &member.postgres] {
                 if !address.is_empty()
-                    && let Err(why) = further(address, port_offset)
+                    && let Err(why) = with_port_offset(address, port_offset)
                 {
-                    return bad("bad-port-offset", why, "Specify a different --port-offset.");
+                    return invalid("bad-port-offset", why, "Specify a different --port-offset.");
                 }
             }
         }
@@ -286,20 +286,20 @@ impl Wire for UpgradeService {
                 || role.starts_with('/')
                 || role.contains(|it: char| it.is_control() || it == '"')
             {
-                return bad(
+                return invalid(
                     "bad-preview-role",
                     format!("invalid role name {role:?}"),
                     "Specify the name of one role.",
                 );
             }
             // On a witness, the plan below redirects the request.
-            if let Some(server) = &self.room.server
+            if let Some(server) = &self.upgrades.server
                 && !server
                     .is_unprivileged(role)
                     .await
                     .map_err(|error| Status::unavailable(error.to_string()))?
             {
-                return bad(
+                return invalid(
                     "bad-preview-role",
                     format!("role \"{role}\" does not exist, cannot log in, or is privileged"),
                     "Specify a role without superuser, replication and server file privileges.",
@@ -308,7 +308,7 @@ impl Wire for UpgradeService {
             if transfer.is_some() || state.data_members().count() < 2 {
                 let message =
                     "--preview-role needs a standby that runs the new version before the cutover".to_owned();
-                return bad(
+                return invalid(
                     "bad-preview-role",
                     message,
                     "Add a data node, and do not use --pg-upgrade.",
@@ -336,7 +336,7 @@ impl Wire for UpgradeService {
                 };
             }
         }
-        let act = UpgradeAct::Begin {
+        let upgrade_command = UpgradeCommand::Begin {
             to,
             bin_dir: Some(bin_dir).filter(|dir| !dir.is_empty()),
             port_offset,
@@ -345,8 +345,8 @@ impl Wire for UpgradeService {
             copies_files: copies_files && transfer.is_none(),
             options,
         };
-        self.propose(request.clone(), act).await?;
-        self.seen_here(|state| {
+        self.propose(request.clone(), upgrade_command).await?;
+        self.wait_until_applied(|state| {
             state
                 .upgrade
                 .as_ref()
@@ -369,7 +369,7 @@ impl Wire for UpgradeService {
             after_table,
             batch,
         } = request.into_inner();
-        let compared = compare::next(&self.room, &after_database, &after_table, batch).await;
+        let compared = compare::compare_next(&self.upgrades, &after_database, &after_table, batch).await;
         let compared = compared.map_err(|why| {
             refuse(
                 Code::Unavailable,
@@ -390,14 +390,14 @@ impl Wire for UpgradeService {
             ..
         } = request.into_inner();
         let request = request_id(request)?;
-        self.all_know_upgrades()?;
+        self.require_upgrade_level()?;
         let order = match order.as_str() {
-            "cutover" => UpgradeOrder::Cutover,
-            "rollback" => UpgradeOrder::Rollback,
-            "abort" => UpgradeOrder::Abort,
-            "finish" => UpgradeOrder::Finish,
-            "pause" => UpgradeOrder::Pause,
-            "resume" => UpgradeOrder::Resume,
+            "cutover" => UpgradeRequest::Cutover,
+            "rollback" => UpgradeRequest::Rollback,
+            "abort" => UpgradeRequest::Abort,
+            "finish" => UpgradeRequest::Finish,
+            "pause" => UpgradeRequest::Pause,
+            "resume" => UpgradeRequest::Resume,
             other => {
                 let message = format!(
                     "unrecognized action {other:?}: expected cutover, rollback, abort, finish, pause or resume"
@@ -405,12 +405,12 @@ impl Wire for UpgradeService {
                 return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
             }
         };
-        let state = self.room.consensus.state();
-        let loses = state
+        let state = self.upgrades.consensus.state();
+        let loses_data = state
             .upgrade
             .as_ref()
             .is_some_and(|upgrade| upgrade.transfer.is_some());
-        if order == UpgradeOrder::Rollback && loses && !accept_data_loss {
+        if order == UpgradeRequest::Rollback && loses_data && !accept_data_loss {
             return Err(refuse(
                 Code::FailedPrecondition,
                 "loses-data",
@@ -435,11 +435,11 @@ impl Wire for UpgradeService {
             .filter(|it| it.accepted != accept && !is_repeated)
         {
             require_gate_level(&state, "--accept")?;
-            let updated = self.room.update(&upgrade.id, UpgradeUpdate::Accept(accept)).await;
-            updated.map_err(of_propose)?;
+            let updated = self.upgrades.update(&upgrade.id, UpgradeUpdate::Accept(accept)).await;
+            updated.map_err(propose_error_status)?;
         }
-        self.propose(request.clone(), UpgradeAct::Order { order }).await?;
-        self.seen_here(|state| state.requests.iter().any(|(seen, _)| *seen == request))
+        self.propose(request.clone(), UpgradeCommand::Order { order }).await?;
+        self.wait_until_applied(|state| state.requests.iter().any(|(seen, _)| *seen == request))
             .await;
         Ok(Response::new(self.status()))
     }
@@ -475,17 +475,17 @@ impl Clients for UpgradeService {
                 "",
             )
         })?;
-        let state = self.room.consensus.state();
+        let state = self.upgrades.consensus.state();
         require_gate_level(&state, "inheritance")?;
         if state.predecessor.as_ref() != Some(&from) {
             let (from, at) = (Box::new(from), stamp());
             let proposed = self
-                .room
+                .upgrades
                 .consensus
-                .propose(Command::Inherit { from, at }, PROPOSE_WITHIN);
-            proposed.await.map_err(of_propose)?;
+                .propose(Command::Inherit { from, at }, PROPOSAL_TIMEOUT);
+            proposed.await.map_err(propose_error_status)?;
         }
-        let state = self.room.consensus.state();
+        let state = self.upgrades.consensus.state();
         let inherited = state.predecessor.clone().unwrap_or_default().inheritance;
         let current = state.inheritance(state.clients.refused.is_none());
         Ok(Response::new(wire::InheritReply {
@@ -499,26 +499,26 @@ impl Clients for UpgradeService {
         request: Request<wire::AdmitRequest>,
     ) -> Result<Response<wire::AdmitReply>, Status> {
         let wire::AdmitRequest { turn, refused } = request.into_inner();
-        self.all_know_upgrades()?;
-        let state = self.room.consensus.state();
+        self.require_upgrade_level()?;
+        let state = self.upgrades.consensus.state();
         let Some(server) = self
-            .room
+            .upgrades
             .server
             .as_ref()
-            .filter(|_| (self.room.writable)().is_some())
+            .filter(|_| (self.upgrades.writable)().is_some())
         else {
             return Err(refuse(
                 Code::Unavailable,
                 "not-the-primary",
                 format!(
                     "node \"{}\" is not the primary",
-                    state.name_of(self.room.consensus.node_id())
+                    state.name_of(self.upgrades.consensus.node_id())
                 ),
                 "Connect to the primary's agent.",
             ));
         };
         let refuses = !refused.is_empty();
-        let wanted = Admission {
+        let wanted = ClientAdmission {
             turn,
             refused: Some(refused).filter(|_| refuses),
         };
@@ -527,14 +527,14 @@ impl Clients for UpgradeService {
             wanted,
             at: stamp(),
         };
-        let proposed = self.room.consensus.propose(command, PROPOSE_WITHIN).await;
-        proposed.map_err(of_propose)?;
-        let in_force = async {
-            while server.lets_clients_in() != Some(!refuses) {
+        let proposed = self.upgrades.consensus.propose(command, PROPOSAL_TIMEOUT).await;
+        proposed.map_err(propose_error_status)?;
+        let in_effect = async {
+            while server.admits_clients() != Some(!refuses) {
                 tokio::time::sleep(POLL).await;
             }
         };
-        match tokio::time::timeout(IN_FORCE_WITHIN, in_force).await {
+        match tokio::time::timeout(ADMISSION_TIMEOUT, in_effect).await {
             Ok(()) => Ok(Response::new(wire::AdmitReply {})),
             Err(_) => Err(refuse(
                 Code::Unavailable,
@@ -546,9 +546,9 @@ impl Clients for UpgradeService {
     }
 }
 
-/// Makes the new cluster accept or reject clients, and returns once that is in effect. `line` is a connection to its
+/// Makes the new cluster accept or reject clients, and returns once that is in effect. `channel` is a connection to its
 /// primary's agent.
-pub(super) async fn tell_new_side(line: &Channel, new: &Primary, wanted: Admission) -> Result<(), String> {
+pub(super) async fn set_new_cluster_admission(channel: &Channel, new: &Primary, wanted: ClientAdmission) -> Result<(), String> {
     if wanted.turn == 0 {
         // Turn 0 is the state in which the cluster was bootstrapped.
         return Ok(());
@@ -557,8 +557,8 @@ pub(super) async fn tell_new_side(line: &Channel, new: &Primary, wanted: Admissi
         turn: wanted.turn,
         refused: wanted.refused.unwrap_or_default(),
     };
-    let mut client = ClientsClient::new(line.clone());
-    match tokio::time::timeout(IN_FORCE_WITHIN, client.admit(request)).await {
+    let mut client = ClientsClient::new(channel.clone());
+    match tokio::time::timeout(ADMISSION_TIMEOUT, client.admit(request)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => Err(format!(
             "request to the new cluster's agent {} failed: {}",
@@ -569,16 +569,16 @@ pub(super) async fn tell_new_side(line: &Channel, new: &Primary, wanted: Admissi
     }
 }
 
-fn of_propose(error: ProposeError) -> Status {
-    const LOOK: &str = "Check `pgctl upgrade status`.";
+fn propose_error_status(error: ProposeError) -> Status {
+    const STATUS_HINT: &str = "Check `pgctl upgrade status`.";
     match error {
         ProposeError::Rejected(Rejected::Conflict { id, message }) => {
-            refuse(Code::FailedPrecondition, &id, message, LOOK)
+            refuse(Code::FailedPrecondition, &id, message, STATUS_HINT)
         }
         ProposeError::Rejected(rejected) => {
-            refuse(Code::FailedPrecondition, "refused", rejected.to_string(), LOOK)
+            refuse(Code::FailedPrecondition, "refused", rejected.to_string(), STATUS_HINT)
         }
-        ProposeError::Unknown { .. } => refuse(Code::Unknown, "outcome-unknown", error.to_string(), LOOK),
+        ProposeError::Unknown { .. } => refuse(Code::Unknown, "outcome-unknown", error.to_string(), STATUS_HINT),
         ProposeError::NoLeader { .. } | ProposeError::Stopped { .. } => refuse(
             Code::Unavailable,
             "no-raft-leader",

@@ -1,7 +1,7 @@
 //! Connects the upgrade's step function and its steps to the runner.
 
-use super::executor::Job;
-use super::{Upgrades, room};
+use super::executor::UpgradeExecutor;
+use super::{Upgrades, disk_space};
 use agent_core::cluster::{
     ClusterState, ProcedureKey, ProcedureKind, StepError, UpgradePhase, UpgradeStep, next_upgrade_step,
 };
@@ -41,7 +41,7 @@ impl Executor for Upgrades {
             return Next::Idle;
         };
         let low_on_space =
-            upgrade.phase == UpgradePhase::Copying && room::scarce(state, &(self.reports)()).is_some();
+            upgrade.phase == UpgradePhase::Copying && disk_space::find_low_volume(state, &(self.reports)()).is_some();
         let Some(step) = next_upgrade_step(state, self.consensus.node_id(), (self.writable)(), low_on_space)
         else {
             return Next::Poll;
@@ -64,8 +64,8 @@ impl Executor for Upgrades {
             let (Some(upgrade), Some(server)) = (&state.upgrade, &self.server) else {
                 return Ok(Then::Done);
             };
-            let job = Job {
-                room: self,
+            let executor = UpgradeExecutor {
+                upgrades: self,
                 server,
                 state,
                 upgrade,
@@ -73,12 +73,12 @@ impl Executor for Upgrades {
             };
             let result = tokio::select! {
                 biased;
-                result = job.execute(step) => result,
-                () = job.abort_is_overdue(), if precedes_cutover(step) => Ok(SOON),
+                result = executor.execute(step) => result,
+                () = executor.abort_is_overdue(), if precedes_cutover(step) => Ok(SOON),
             };
             if let Err(error) = &result {
                 // `pgctl upgrade status` shows the note.
-                job.note(&error.message, false, None).await;
+                executor.set_status(&error.message, false, None).await;
             }
             result
         })
@@ -101,36 +101,36 @@ fn precedes_cutover(step: UpgradeStep) -> bool {
     )
 }
 
-impl Job<'_> {
+impl UpgradeExecutor<'_> {
     /// Completes a grace period after an abort request. A step that waits for the new cluster must not keep an operator
     /// from removing it.
     async fn abort_is_overdue(&self) {
-        self.is_given_up().await;
+        self.wait_for_abort().await;
         tokio::time::sleep(ABORT_GRACE).await;
     }
 
     async fn execute(&self, step: UpgradeStep) -> Result<Then, StepError> {
         match step {
-            UpgradeStep::Enter(phase) => self.reach(phase).await?,
+            UpgradeStep::Enter(phase) => self.advance_to(phase).await?,
             UpgradeStep::Build => self.build().await?,
             UpgradeStep::Copy => self.copy().await?,
-            UpgradeStep::PauseForSpace => self.pause_by_itself().await?,
-            UpgradeStep::Hold => self.hold().await?,
+            UpgradeStep::PauseForSpace => self.pause_automatically().await?,
+            UpgradeStep::Hold => self.stay_paused().await?,
             UpgradeStep::Follow => self.follow().await?,
             UpgradeStep::CutOver => self.cut_over().await?,
-            UpgradeStep::Switched(order) => self.switched(order).await?,
-            UpgradeStep::Abort => self.give_up().await?,
+            UpgradeStep::Switched(order) => self.run_switched(order).await?,
+            UpgradeStep::Abort => self.abort().await?,
             UpgradeStep::Finish => self.finish().await?,
-            UpgradeStep::Prepare => self.prepare().await?,
-            UpgradeStep::Ready { .. } => self.stop_if_ordered().await?,
+            UpgradeStep::Prepare => self.prepare_pg_upgrade().await?,
+            UpgradeStep::Ready { .. } => self.stop_if_requested().await?,
             UpgradeStep::Convert => self.convert().await?,
             UpgradeStep::BackUpAndFinish => {
-                if self.bring().await? && self.back_up_before_finish().await {
-                    self.reach_finished(Vec::new()).await?;
+                if self.activate_new_cluster().await? && self.back_up_before_finish().await {
+                    self.mark_finished(Vec::new()).await?;
                 }
             }
-            UpgradeStep::HandOver if self.bring().await? => {
-                // A finish without a backup takes effect at once, without `reach_finished`.
+            UpgradeStep::HandOver if self.activate_new_cluster().await? => {
+                // A finish without a backup takes effect at once, without `mark_finished`.
                 if self.upgrade.phase == UpgradePhase::Finished
                     && let Err(why) = self.record_succession().await
                 {

@@ -1,29 +1,29 @@
 //! Validates the transfer mode that a request asks of `pg_upgrade`.
 
-use agent_core::cluster::{ClusterState, Transfer};
-use agent_ports::refusal::refuse;
+use agent_core::cluster::{ClusterState, TransferMode};
+use agent_ports::grpc_error::refuse;
 use tonic::{Code, Status};
 
 /// The first version whose `pg_upgrade` can swap files.
-const SWAPS_FROM: u32 = 18;
+const MIN_SWAP_VERSION: u32 = 18;
 
 /// Parses and validates a transfer mode. Returns `None` for an upgrade by logical replication.
 #[allow(clippy::result_large_err, reason = "the RPC's own type")]
-pub(super) fn transfer(name: &str, to: u32, state: &ClusterState) -> Result<Option<Transfer>, Status> {
-    let known = [Transfer::Link, Transfer::Clone, Transfer::Copy, Transfer::Swap];
-    let bad = |message: String, next: &str| Err(refuse(Code::InvalidArgument, "bad-transfer", message, next));
+pub(super) fn parse_transfer(name: &str, to: u32, state: &ClusterState) -> Result<Option<TransferMode>, Status> {
+    let known = [TransferMode::Link, TransferMode::Clone, TransferMode::Copy, TransferMode::Swap];
+    let invalid = |message: String, hint: &str| Err(refuse(Code::InvalidArgument, "bad-transfer", message, hint));
     match known.into_iter().find(|transfer| transfer.name() == name) {
-        None if !name.is_empty() => bad(
+        None if !name.is_empty() => invalid(
             format!(
                 "unrecognized pg_upgrade transfer mode {name:?}: expected link, clone, copy or swap"
             ),
             "",
         ),
-        Some(Transfer::Swap) if to < SWAPS_FROM => bad(
-            format!("pg_upgrade --swap requires PostgreSQL {SWAPS_FROM} or later"),
+        Some(TransferMode::Swap) if to < MIN_SWAP_VERSION => invalid(
+            format!("pg_upgrade --swap requires PostgreSQL {MIN_SWAP_VERSION} or later"),
             "Use --pg-upgrade=link.",
         ),
-        Some(Transfer::Swap) if state.data_members().count() < 2 => bad(
+        Some(TransferMode::Swap) if state.data_members().count() < 2 => invalid(
             "cannot use swap mode without a standby: a pg_upgrade failure would leave no copy of the old data".to_owned(),
             "Use --pg-upgrade=link, or add a data node.",
         ),

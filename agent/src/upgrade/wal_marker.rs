@@ -1,19 +1,19 @@
 //! Proves that a subscriber has caught up without replicating a row, which a `FOR ALL TABLES` publication would also
 //! send to its own subscribers. `pgctl_upgrade.mark` is then a sequence. The proof is in `docs/safety.md`, "WAL marker".
 
-use super::link::{NAME, slot_name, subscription, text};
+use super::replication::{UPGRADE_OBJECT_NAME, slot_name, subscription_column, query_text};
 use super::schema::Database;
 use agent_core::pg::Lsn;
 use agent_postgres::Session;
 
 /// The feature level from which every agent can continue an upgrade that uses WAL markers.
-pub(super) const LEVEL: u64 = 3;
-const DOING: &str = "wait for a replication marker";
+pub(super) const MIN_FEATURE_LEVEL: u64 = 3;
+const ACTION: &str = "wait for a replication marker";
 
 /// Whether this database uses WAL markers instead of marker rows.
 pub(super) async fn is_used(session: &Session) -> Result<bool, String> {
     let sql = "SELECT 1 FROM pg_class WHERE oid = 'pgctl_upgrade.mark'::regclass AND relkind = 'S'";
-    Ok(text(session, "check the replication marker", sql)
+    Ok(query_text(session, "check the replication marker", sql)
         .await?
         .is_some())
 }
@@ -30,7 +30,7 @@ impl Worker {
     async fn read(subscriber: &Session) -> Result<Option<Worker>, String> {
         let sql = "(SELECT pid || ' ' || received_lsn FROM pg_stat_subscription \
                    WHERE subid = pg_subscription.oid AND relid IS NULL AND received_lsn IS NOT NULL)";
-        Ok(subscription(subscriber, sql).await?.and_then(|found| {
+        Ok(subscription_column(subscriber, sql).await?.and_then(|found| {
             let (pid, received) = found.split_once(' ')?;
             Some(Worker {
                 pid: pid.parse().ok()?,
@@ -57,11 +57,11 @@ impl Marker {
 
 /// The state of one wait for a subscriber to catch up.
 #[derive(Default)]
-pub(super) struct Wait {
+pub(super) struct MarkerWait {
     marker: Option<Marker>,
 }
 
-impl Wait {
+impl MarkerWait {
     /// Whether `to` has applied everything that `from` had committed before the first call.
     pub async fn has_caught_up(
         &mut self,
@@ -82,7 +82,7 @@ impl Wait {
              WHERE s.slot_name = '{slot}' AND r.sent_lsn > '{}'",
             marker.lsn
         );
-        if text(from, DOING, &sent).await?.is_none() {
+        if query_text(from, ACTION, &sent).await?.is_none() {
             return Ok(false);
         }
         let Some(worker) = Worker::read(to).await? else {
@@ -98,15 +98,15 @@ impl Wait {
 /// Returns the end of the WAL, and commits after it so that the WAL sender has a later position to report.
 async fn write(publisher: &Session, slot: &str) -> Result<Lsn, String> {
     // Without the publication, PostgreSQL 18 sends no rows but still reports progress.
-    let published = format!("SELECT 1 FROM pg_publication WHERE pubname = '{NAME}'");
-    if text(publisher, DOING, &published).await?.is_none() {
-        return Err(format!("publication \"{NAME}\" does not exist"));
+    let published = format!("SELECT 1 FROM pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
+    if query_text(publisher, ACTION, &published).await?.is_none() {
+        return Err(format!("publication \"{UPGRADE_OBJECT_NAME}\" does not exist"));
     }
     let sql = format!(
         "SELECT pg_current_wal_insert_lsn(), setval('pgctl_upgrade.mark', 1) FROM pg_replication_slots \
          WHERE slot_name = '{slot}' AND confirmed_flush_lsn <= pg_current_wal_insert_lsn()"
     );
-    let lsn = text(publisher, "write a replication marker", &sql).await?;
+    let lsn = query_text(publisher, "write a replication marker", &sql).await?;
     lsn.and_then(|lsn| lsn.parse().ok())
         .ok_or_else(|| format!("replication slot \"{slot}\" is missing or ahead of the publisher's WAL"))
 }

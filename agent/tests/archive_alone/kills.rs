@@ -4,10 +4,10 @@
 //! The test acts as the server's archiver and relies only on the replies. `PGCTL_KILL_ROUNDS` and `PGCTL_KILL_SEED`
 //! control the run.
 
-use crate::server::{OnlyWal, PATIENCE, Place, SYSTEM, content, name, quick_folder};
-use agent_archive::Sight;
+use crate::server::{WalOnlySource, TIMEOUT, TestNode, SYSTEM, content, name, fast_tempdir};
+use agent_archive::ArchiveView;
 use agent_core::pg::TimelineId;
-use repository::{Line, Repository, inventory, verify};
+use repository::{IncarnationKey, Repository, inventory, verify};
 use std::fs;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -15,20 +15,20 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const FOLDER: &str = "PGCTL_KILLED_IN";
+const DIR_ENV: &str = "PGCTL_KILLED_IN";
 /// The number of segments that are waiting when an agent starts.
 const WAITING: u64 = 6;
 
-fn number(variable: &str, usual: u64) -> u64 {
+fn env_number(variable: &str, default: u64) -> u64 {
     let given = std::env::var(variable).ok();
-    given.and_then(|text| text.parse().ok()).unwrap_or(usual)
+    given.and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 /// A seeded SplitMix64 generator.
-struct Dice(u64);
+struct SplitMix(u64);
 
-impl Dice {
-    fn throw(&mut self, below: u64) -> u64 {
+impl SplitMix {
+    fn next_below(&mut self, below: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -40,22 +40,22 @@ impl Dice {
 #[test]
 #[ignore = "a process that another test starts"]
 fn agent_that_is_killed() {
-    let folder = std::env::var(FOLDER).expect("it is started by the other test");
-    let place = Place {
-        folder: folder.into(),
+    let dir = std::env::var(DIR_ENV).expect("it is started by the other test");
+    let node = TestNode {
+        dir: dir.into(),
     };
-    let sight = Sight {
-        holds: true,
+    let view = ArchiveView {
+        is_holder: true,
         cluster_id: "c".to_owned(),
-        ..Sight::default()
+        ..ArchiveView::default()
     };
-    let _archive = place.start(place.repositories(), Arc::new(OnlyWal::default()), move || {
-        sight.clone()
+    let _archive = node.start(node.repositories(), Arc::new(WalOnlySource::default()), move || {
+        view.clone()
     });
-    std::thread::sleep(PATIENCE);
+    std::thread::sleep(TIMEOUT);
 }
 
-fn start(place: &Place) -> Child {
+fn start(node: &TestNode) -> Child {
     Command::new(std::env::current_exe().expect("this test's program"))
         .args([
             "--exact",
@@ -63,7 +63,7 @@ fn start(place: &Place) -> Child {
             "--ignored",
             "--nocapture",
         ])
-        .env(FOLDER, &place.folder)
+        .env(DIR_ENV, &node.dir)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
@@ -71,8 +71,8 @@ fn start(place: &Place) -> Child {
 }
 
 /// Simulates a `pgctl-wal` that is killed `after` it has sent its request.
-fn ask_and_leave(place: &Place, number: u64, after: Duration) {
-    if let Ok(mut stream) = UnixStream::connect(place.socket()) {
+fn push_and_disconnect(node: &TestNode, number: u64, after: Duration) {
+    if let Ok(mut stream) = UnixStream::connect(node.socket()) {
         // The client is about to disconnect, so a write error does not matter.
         let _ = stream.write_all(format!("push pg_wal/{}\n", name(number)).as_bytes());
         std::thread::sleep(after);
@@ -80,65 +80,65 @@ fn ask_and_leave(place: &Place, number: u64, after: Duration) {
 }
 
 /// Pushes the next segment, and recycles it if the agent acknowledges it.
-fn archive_next(place: &Place, done: &mut u64) -> bool {
+fn archive_next(node: &TestNode, done: &mut u64) -> bool {
     let next = *done + 1;
-    if place.push(next) != "ok\n" {
+    if node.push(next) != "ok\n" {
         return false;
     }
-    fs::rename(place.status(next, "ready"), place.status(next, "done")).expect("it was ready");
-    fs::remove_file(place.wal().join(name(next).to_string())).expect("recycled");
+    fs::rename(node.status(next, "ready"), node.status(next, "done")).expect("it was ready");
+    fs::remove_file(node.wal().join(name(next).to_string())).expect("recycled");
     *done = next;
     true
 }
 
 /// Asserts that every acknowledged segment is in both repositories.
-async fn keeps_its_word(place: &Place, done: u64, what: &str) {
-    let line = Line::new("alone", SYSTEM);
-    for config in place.repositories() {
+async fn assert_archived(node: &TestNode, done: u64, context: &str) {
+    let incarnation = IncarnationKey::new("alone", SYSTEM);
+    for config in node.repositories() {
         let repository = Repository::open(&config).await.expect("it was begun");
-        let there = inventory(&repository, &line).await.expect("lists");
+        let stored = inventory(&repository, &incarnation).await.expect("lists");
         // Later segments may be present in any order, because they are archived ahead.
-        let lacks = (1..=done).find(|number| !there.has(TimelineId(1), *number));
-        assert_eq!(lacks, None, "{what}, {}", config.name);
+        let missing = (1..=done).find(|number| !stored.has(TimelineId(1), *number));
+        assert_eq!(missing, None, "{context}, {}", config.name);
         // Read only the latest segments. Earlier rounds have read the others.
         for number in done.saturating_sub(WAITING) + 1..=done {
-            let fetched = repository.get_wal(&line, name(number)).await;
+            let fetched = repository.get_wal(&incarnation, name(number)).await;
             let same = fetched.is_ok_and(|fetched| fetched.content == content(number, 0));
-            assert!(same, "{what}, {}: {number} is said to be archived", config.name);
+            assert!(same, "{context}, {}: {number} is said to be archived", config.name);
         }
     }
 }
 
 #[test]
-fn whoever_is_killed_what_the_server_was_told_is_archived_is() {
-    let (rounds, seed) = (number("PGCTL_KILL_ROUNDS", 100), number("PGCTL_KILL_SEED", 1));
+fn if_agent_is_killed_what_it_acknowledged_is_archived() {
+    let (rounds, seed) = (env_number("PGCTL_KILL_ROUNDS", 100), env_number("PGCTL_KILL_SEED", 1));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .expect("a runtime");
-    let folder = quick_folder();
-    let place = Place {
-        folder: folder.path().to_owned(),
+    let dir = fast_tempdir();
+    let node = TestNode {
+        dir: dir.path().to_owned(),
     };
-    place.begin();
-    let mut dice = Dice(seed);
-    let (mut written, mut done, mut in_vain) = (0, 0, 0);
+    node.create_dirs();
+    let mut rng = SplitMix(seed);
+    let (mut written, mut done, mut failed_pushes) = (0, 0, 0);
     let begun = Instant::now();
     for round in 1..=rounds {
         // Remove the previous agent's socket, so that its presence shows that the new agent listens.
-        let _ = fs::remove_file(place.socket());
-        let mut agent = start(&place);
+        let _ = fs::remove_file(node.socket());
+        let mut agent = start(&node);
         while written < done + WAITING {
             written += 1;
-            place.write(written, &content(written, 0));
+            node.write(written, &content(written, 0));
         }
-        place.wait_for_socket();
+        node.wait_for_socket();
         // Like the server, push the segments in order and retry each until it succeeds.
-        for _ in 0..dice.throw(WAITING) {
-            let asked = Instant::now();
-            while !archive_next(&place, &mut done) {
+        for _ in 0..rng.next_below(WAITING) {
+            let first_attempt = Instant::now();
+            while !archive_next(&node, &mut done) {
                 assert!(
-                    asked.elapsed() < PATIENCE,
+                    first_attempt.elapsed() < TIMEOUT,
                     "segment {} is never archived",
                     done + 1
                 );
@@ -146,55 +146,55 @@ fn whoever_is_killed_what_the_server_was_told_is_archived_is() {
             }
         }
         // Keep pushing while the agent is killed, so that a request is probably in flight.
-        let lives = Duration::from_micros(dice.throw(20_000));
+        let lifetime = Duration::from_micros(rng.next_below(20_000));
         let killing = std::thread::spawn(move || {
-            std::thread::sleep(lives);
+            std::thread::sleep(lifetime);
             agent.kill().expect("it is killed");
             agent.wait().expect("it is ours");
         });
         while !killing.is_finished() && done < written {
-            if dice.throw(4) == 0 {
-                ask_and_leave(&place, done + 1, Duration::from_micros(dice.throw(5_000)));
-            } else if !archive_next(&place, &mut done) {
-                in_vain += 1;
+            if rng.next_below(4) == 0 {
+                push_and_disconnect(&node, done + 1, Duration::from_micros(rng.next_below(5_000)));
+            } else if !archive_next(&node, &mut done) {
+                failed_pushes += 1;
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
         killing.join().expect("it was killed");
         if done > 0 {
-            let what = format!("seed {seed}, round {round}, {done} archived");
-            runtime.block_on(keeps_its_word(&place, done, &what));
+            let context = format!("seed {seed}, round {round}, {done} archived");
+            runtime.block_on(assert_archived(&node, done, &context));
         }
     }
     // The last agent is not killed. It must archive everything despite the leftovers of the others.
-    let mut agent = start(&place);
+    let mut agent = start(&node);
     let started = Instant::now();
     while done < written {
         assert!(
-            started.elapsed() < PATIENCE,
+            started.elapsed() < TIMEOUT,
             "segment {} is never archived",
             done + 1
         );
-        if !archive_next(&place, &mut done) {
+        if !archive_next(&node, &mut done) {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
     agent.kill().expect("it is killed");
     agent.wait().expect("it is ours");
     runtime.block_on(async {
-        keeps_its_word(&place, done, "in the end").await;
-        for config in place.repositories() {
+        assert_archived(&node, done, "in the end").await;
+        for config in node.repositories() {
             let repository = Repository::open(&config).await.expect("opens");
-            let read = verify(&repository, &Line::new("alone", SYSTEM), None, None, |_, _| {}).await;
+            let read = verify(&repository, &IncarnationKey::new("alone", SYSTEM), None, None, |_, _| {}).await;
             assert_eq!(read.expect("is read").findings, [], "{}", config.name);
         }
     });
     assert!(
-        done > rounds && in_vain > rounds / 10,
-        "{done} archived, {in_vain} in vain: they never met"
+        done > rounds && failed_pushes > rounds / 10,
+        "{done} archived, {failed_pushes} in vain: they never met"
     );
     println!(
-        "seed {seed}: {rounds} agents killed in {:?}, {done} segments archived, {in_vain} questions in vain",
+        "seed {seed}: {rounds} agents killed in {:?}, {done} segments archived, {failed_pushes} questions in vain",
         begun.elapsed()
     );
 }

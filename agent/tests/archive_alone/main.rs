@@ -2,6 +2,6 @@
 //! are directories.
 
 mod kills;
-mod questions;
+mod requests;
 mod rejected;
 mod server;

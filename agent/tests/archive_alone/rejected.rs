@@ -1,24 +1,24 @@
 //! Files whose content does not match their name: which ones block the archiver, and that no WAL is lost.
 
-use crate::questions::{block_on, has, holder, place, put, wait_for};
-use crate::server::{MIB, Place, SYSTEM, content, name};
-use agent_archive::Sight;
+use crate::requests::{block_on, is_archived, primary_view, node, put, wait_for};
+use crate::server::{MIB, TestNode, SYSTEM, content, name};
+use agent_archive::ArchiveView;
 use agent_core::pg::{Lsn, TimelineId};
-use repository::{Line, Repository};
+use repository::{IncarnationKey, Repository};
 use std::fs;
 use std::sync::Arc;
 
 /// Timeline 2 begins in segment 5.
-fn fork(place: &Place) {
+fn fork(place: &TestNode) {
     let text = format!("1\t{}\tbefore\n", Lsn(5 * MIB + 100));
     fs::write(place.wal().join("00000002.history"), text).expect("written");
 }
 
 /// The number of quarantined files in each repository.
-fn quarantined(place: &Place) -> [usize; 2] {
-    let directory = format!("{}/quarantine/n1", Line::new("alone", SYSTEM));
+fn quarantined(place: &TestNode) -> [usize; 2] {
+    let directory = format!("{}/quarantine/n1", IncarnationKey::new("alone", SYSTEM));
     ["near", "far"]
-        .map(|name| fs::read_dir(place.folder.join(name).join(&directory)).map_or(0, Iterator::count))
+        .map(|name| fs::read_dir(place.dir.join(name).join(&directory)).map_or(0, Iterator::count))
 }
 
 /// A segment whose first page header is destroyed, and whose second page is in place.
@@ -33,16 +33,16 @@ fn headless(number: u64) -> Vec<u8> {
 fn a_recycled_segment_past_the_fork_is_skipped() {
     // In a standby cluster, the replicated state has no record of the source's timelines.
     for is_granted in [true, false] {
-        let (_folder, place) = place();
-        let sight = move || Sight {
+        let (_folder, place) = node();
+        let sight = move || ArchiveView {
             grants: Vec::from_iter(is_granted.then_some((TimelineId(2), Lsn(5 * MIB)))),
-            ..holder()
+            ..primary_view()
         };
         let archive = place.start(place.repositories(), Arc::default(), sight);
         place.wait_for_socket();
         fork(&place);
         wait_for("the history is archived", || {
-            place.ask("push pg_wal/00000002.history") == b"ok\n"
+            place.request("push pg_wal/00000002.history") == b"ok\n"
         });
         if is_granted {
             fs::remove_file(place.wal().join("00000002.history")).expect("removed");
@@ -50,7 +50,7 @@ fn a_recycled_segment_past_the_fork_is_skipped() {
         for (number, content) in [(5, content(1, 0)), (6, vec![0; 1 << 20]), (7, Vec::new())] {
             place.write(number, &content);
             assert_eq!(place.push(number), "ok\n", "{number}");
-            assert!(!has(&place, number));
+            assert!(!is_archived(&place, number));
         }
         assert_eq!(quarantined(&place), [0, 0]);
 
@@ -58,15 +58,15 @@ fn a_recycled_segment_past_the_fork_is_skipped() {
         place.write(8, &headless(8));
         assert_eq!(place.push(8), "ok\n");
         assert_eq!(quarantined(&place), [1, 1]);
-        assert!(!has(&place, 8));
+        assert!(!is_archived(&place, 8));
         wait_for("the damage is reported", || archive.damage_found() == 1);
     }
 }
 
 #[test]
 fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
-    let (_folder, place) = place();
-    let archive = place.start(place.repositories(), Arc::default(), holder);
+    let (_folder, place) = node();
+    let archive = place.start(place.repositories(), Arc::default(), primary_view);
     place.wait_for_socket();
     fork(&place);
     place.write(1, &content(1, 0));
@@ -86,7 +86,7 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
         let archived = block_on(async {
             let repository = Repository::open(&place.repositories()[1]).await.expect("opens");
             repository
-                .get_wal(&Line::new("alone", SYSTEM), name(number))
+                .get_wal(&IncarnationKey::new("alone", SYSTEM), name(number))
                 .await
                 .expect("exists")
         });
@@ -97,16 +97,16 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
 
 #[test]
 fn an_invalid_partial_segment_blocks_nothing_and_an_invalid_history_file_does() {
-    let (_folder, place) = place();
-    let _archive = place.start(place.repositories(), Arc::default(), holder);
+    let (_folder, place) = node();
+    let _archive = place.start(place.repositories(), Arc::default(), primary_view);
     place.wait_for_socket();
     let partial = format!("{}.partial", name(3));
     fs::write(place.wal().join(&partial), headless(3)).expect("written");
     wait_for("the file is acknowledged", || {
-        place.ask(&format!("push pg_wal/{partial}")) == b"ok\n"
+        place.request(&format!("push pg_wal/{partial}")) == b"ok\n"
     });
     assert_eq!(quarantined(&place), [1, 1]);
     fs::write(place.wal().join("00000002.history"), "garbage\n").expect("written");
-    let answer = place.ask("push pg_wal/00000002.history");
+    let answer = place.request("push pg_wal/00000002.history");
     assert!(String::from_utf8_lossy(&answer).contains("Rejected WAL files"));
 }

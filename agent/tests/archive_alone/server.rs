@@ -1,6 +1,6 @@
 //! A fake server that consists only of `pg_wal`, and a client for the archive's socket.
 
-use agent_archive::{Archive, ArchiveConfig, Sight};
+use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
 use futures::future::BoxFuture;
@@ -17,37 +17,37 @@ use tempfile::TempDir;
 
 pub const SYSTEM: SystemId = SystemId(77);
 pub const MIB: u64 = 1 << 20;
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
-pub struct OnlyWal {
-    pub shuts_down: AtomicBool,
+pub struct WalOnlySource {
+    pub shutting_down: AtomicBool,
 }
 
-fn none<T>() -> BoxFuture<'static, Result<T, String>> {
+fn no_server<T>() -> BoxFuture<'static, Result<T, String>> {
     Box::pin(async { Err("there is no server".to_owned()) })
 }
 
-impl BackupSource for OnlyWal {
+impl BackupSource for WalOnlySource {
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
-        none()
+        no_server()
     }
     fn stream(&self, _: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
-        none()
+        no_server()
     }
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {
-        none()
+        no_server()
     }
     fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
-        none()
+        no_server()
     }
     fn history_of(&self, _: TimelineId) -> Option<TimelineHistory> {
         None
     }
     fn identity(&self) -> Option<(SystemId, bool)> {
-        Some((SYSTEM, self.shuts_down.load(Ordering::Relaxed)))
+        Some((SYSTEM, self.shutting_down.load(Ordering::Relaxed)))
     }
-    fn at_low_priority(&self, program: &str) -> Command {
+    fn low_priority_command(&self, program: &str) -> Command {
         Command::new(program)
     }
     fn segment_bytes(&self) -> Option<u64> {
@@ -56,24 +56,24 @@ impl BackupSource for OnlyWal {
 }
 
 /// The directories of one node.
-pub struct Place {
-    pub folder: PathBuf,
+pub struct TestNode {
+    pub dir: PathBuf,
 }
 
-impl Place {
-    pub fn begin(&self) {
-        for below in ["near", "far", "state", "data/pg_wal/archive_status"] {
-            fs::create_dir_all(self.folder.join(below)).expect("folders");
+impl TestNode {
+    pub fn create_dirs(&self) {
+        for subdir in ["near", "far", "state", "data/pg_wal/archive_status"] {
+            fs::create_dir_all(self.dir.join(subdir)).expect("folders");
         }
-        fs::write(self.folder.join("key"), "0f".repeat(32)).expect("a key");
+        fs::write(self.dir.join("key"), "0f".repeat(32)).expect("a key");
     }
 
     /// Returns two repositories, the second of which is encrypted.
     pub fn repositories(&self) -> Vec<RepositoryConfig> {
-        let near = RepositoryConfig::directory("near", self.folder.join("near"));
+        let near = RepositoryConfig::directory("near", self.dir.join("near"));
         let far = RepositoryConfig {
-            key_file: Some(self.folder.join("key")),
-            ..RepositoryConfig::directory("far", self.folder.join("far"))
+            key_file: Some(self.dir.join("key")),
+            ..RepositoryConfig::directory("far", self.dir.join("far"))
         };
         vec![near, far]
     }
@@ -81,14 +81,14 @@ impl Place {
     pub fn start(
         &self,
         repositories: Vec<RepositoryConfig>,
-        source: Arc<OnlyWal>,
-        sight: impl Fn() -> Sight + Send + Sync + 'static,
+        source: Arc<WalOnlySource>,
+        view: impl Fn() -> ArchiveView + Send + Sync + 'static,
     ) -> Arc<Archive> {
         let config = ArchiveConfig {
             cluster: "alone".to_owned(),
             node: "n1".to_owned(),
-            data_dir: self.folder.join("data"),
-            state_dir: self.folder.join("state"),
+            data_dir: self.dir.join("data"),
+            state_dir: self.dir.join("state"),
             socket: self.socket(),
             owner: (
                 nix::unistd::Uid::effective().as_raw(),
@@ -98,23 +98,23 @@ impl Place {
             connector: Default::default(),
             tablespace_map: std::collections::BTreeMap::new(),
         };
-        Archive::start(config, source, sight).expect("it starts")
+        Archive::start(config, source, view).expect("it starts")
     }
 
     pub fn socket(&self) -> PathBuf {
-        self.folder.join("wal.sock")
+        self.dir.join("wal.sock")
     }
 
     pub fn wait_for_socket(&self) {
         let begun = Instant::now();
         while !self.socket().exists() {
-            assert!(begun.elapsed() < PATIENCE, "it does not listen");
+            assert!(begun.elapsed() < TIMEOUT, "it does not listen");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
     pub fn wal(&self) -> PathBuf {
-        self.folder.join("data/pg_wal")
+        self.dir.join("data/pg_wal")
     }
 
     pub fn status(&self, number: u64, suffix: &str) -> PathBuf {
@@ -138,22 +138,22 @@ impl Place {
     }
 
     /// Sends a request as `pgctl-wal` does. Returns the reply, which is empty if the agent does not respond.
-    pub fn ask(&self, question: &str) -> Vec<u8> {
+    pub fn request(&self, command: &str) -> Vec<u8> {
         let Ok(mut stream) = UnixStream::connect(self.socket()) else {
             return Vec::new();
         };
-        stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         let mut answer = Vec::new();
         // The connection closes if the agent is killed meanwhile.
-        let asked = stream.write_all(format!("{question}\n").as_bytes());
-        if asked.and_then(|()| stream.read_to_end(&mut answer)).is_err() {
+        let sent = stream.write_all(format!("{command}\n").as_bytes());
+        if sent.and_then(|()| stream.read_to_end(&mut answer)).is_err() {
             return Vec::new();
         }
         answer
     }
 
     pub fn push(&self, number: u64) -> String {
-        String::from_utf8_lossy(&self.ask(&format!("push pg_wal/{}", name(number)))).into_owned()
+        String::from_utf8_lossy(&self.request(&format!("push pg_wal/{}", name(number)))).into_owned()
     }
 }
 
@@ -178,7 +178,7 @@ pub fn content(number: u64, fill: u8) -> Vec<u8> {
 
 /// Creates a temporary directory on tmpfs if available, where fsync is fast. Killing a process loses no written data
 /// there either.
-pub fn quick_folder() -> TempDir {
+pub fn fast_tempdir() -> TempDir {
     let memory = Path::new("/dev/shm");
     let made = match memory.is_dir() {
         true => tempfile::tempdir_in(memory),

@@ -11,15 +11,15 @@ use agent_ports::{Consensus, ProposeError};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-fn homes<const N: usize>() -> [Home; N] {
-    std::array::from_fn(|number| Home::new(&format!("n{}", number + 1)))
+fn test_nodes<const N: usize>() -> [TestNode; N] {
+    std::array::from_fn(|number| TestNode::new(&format!("n{}", number + 1)))
 }
 
-fn listed(homes: &[Home]) -> Vec<agent_consensus::InitialMember> {
-    homes.iter().map(Home::listed).collect()
+fn initial_members(nodes: &[TestNode]) -> Vec<agent_consensus::InitialMember> {
+    nodes.iter().map(TestNode::initial_member).collect()
 }
 
-async fn started(agents: &[Agent]) -> Vec<ConsensusHandle> {
+async fn wait_for_handles(agents: &[Agent]) -> Vec<ConsensusHandle> {
     let mut handles = Vec::new();
     for agent in agents {
         handles.push(agent.handle().await);
@@ -27,7 +27,7 @@ async fn started(agents: &[Agent]) -> Vec<ConsensusHandle> {
     handles
 }
 
-async fn founded(handle: &ConsensusHandle) -> String {
+async fn wait_for_bootstrap(handle: &ConsensusHandle) -> String {
     eventually("a founded cluster", || {
         Some(handle.state().cluster_id.clone()).filter(|id| !id.is_empty())
     })
@@ -39,12 +39,12 @@ fn refs(handles: &[ConsensusHandle]) -> Vec<&ConsensusHandle> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lone_node_leads_on_while_nothing_is_written() {
-    let mut homes = homes::<1>();
-    let members = listed(&homes);
-    let agent = homes[0].start(&members);
+async fn single_node_stays_leader_while_idle() {
+    let mut nodes = test_nodes::<1>();
+    let members = initial_members(&nodes);
+    let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
-    founded(&handle).await;
+    wait_for_bootstrap(&handle).await;
     eventually("the only voter to lead", || handle.leads().then_some(())).await;
     // There are no followers to reply, so just wait for longer than any leader lease.
     let until = std::time::Instant::now() + Duration::from_secs(3);
@@ -55,28 +55,28 @@ async fn a_lone_node_leads_on_while_nothing_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_nodes_found_one_cluster_in_whatever_order_they_start() {
+async fn bootstraps_one_cluster_in_any_start_order() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
-        let mut homes = homes::<3>();
-        let members = listed(&homes);
+        let mut nodes = test_nodes::<3>();
+        let members = initial_members(&nodes);
         let mut agents: Vec<(usize, Agent)> = Vec::new();
         for at in order {
-            agents.push((at, homes[at].start(&members)));
+            agents.push((at, nodes[at].start(&members)));
             if agents.len() < 3 {
                 agents
                     .last_mut()
                     .expect("just pushed")
                     .1
-                    .says("does not respond")
+                    .wait_for_reason("does not respond")
                     .await;
             }
         }
         agents.sort_by_key(|(at, _)| *at);
         let agents: Vec<Agent> = agents.into_iter().map(|(_, agent)| agent).collect();
-        let handles = started(&agents).await;
+        let handles = wait_for_handles(&agents).await;
         let mut ids = BTreeSet::new();
         for (at, handle) in handles.iter().enumerate() {
-            ids.insert(founded(handle).await);
+            ids.insert(wait_for_bootstrap(handle).await);
             assert_eq!(
                 handle.node_id(),
                 NodeId(at as u64 + 1),
@@ -100,55 +100,55 @@ async fn three_nodes_found_one_cluster_in_whatever_order_they_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_alone_founds_a_cluster_of_one() {
-    let mut homes = homes::<1>();
-    let members = listed(&homes);
-    let agent = homes[0].start(&members);
+async fn bootstraps_single_node_cluster() {
+    let mut nodes = test_nodes::<1>();
+    let members = initial_members(&nodes);
+    let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
-    founded(&handle).await;
+    wait_for_bootstrap(&handle).await;
     propose_note(&handle, "alone").await;
     agent.kill().await;
-    let agent = homes[0].start(&members);
-    sees_note(&agent.handle().await, "alone").await;
+    let agent = nodes[0].start(&members);
+    wait_for_note(&agent.handle().await, "alone").await;
     agent.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_killed_in_the_middle_completes_the_same_cluster_when_it_is_back() {
-    let mut homes = homes::<3>();
-    let members = listed(&homes);
+async fn interrupted_bootstrap_resumes_with_same_cluster_id() {
+    let mut nodes = test_nodes::<3>();
+    let members = initial_members(&nodes);
     // The bootstrapping node starts once it reaches both others. After a varying delay, one of those is killed, and
     // then that node itself.
     for delay in [0, 5, 20, 60, 150, 400] {
-        for home in &homes {
-            if home.state_dir().exists() {
-                home.wipe();
+        for node in &nodes {
+            if node.state_dir().exists() {
+                node.wipe();
             }
         }
-        let second = homes[1].start(&members);
-        let third = homes[2].start(&members);
-        let first = homes[0].start(&members);
-        let begun = homes[0].state_dir().join(agent_consensus::IDENTITY_FILE);
-        eventually("the founder's identity", || begun.exists().then_some(())).await;
+        let second = nodes[1].start(&members);
+        let third = nodes[2].start(&members);
+        let first = nodes[0].start(&members);
+        let identity_file = nodes[0].state_dir().join(agent_consensus::IDENTITY_FILE);
+        eventually("the founder's identity", || identity_file.exists().then_some(())).await;
         tokio::time::sleep(Duration::from_millis(delay)).await;
         third.kill().await;
         first.kill().await;
-        let begun_id = std::fs::read_to_string(&begun).expect("identity");
+        let identity = std::fs::read_to_string(&identity_file).expect("identity");
 
-        let third = homes[2].start(&members);
-        let first = homes[0].start(&members);
+        let third = nodes[2].start(&members);
+        let first = nodes[0].start(&members);
         let agents = [first, second, third];
-        let handles = started(&agents).await;
+        let handles = wait_for_handles(&agents).await;
         for handle in &handles {
-            let id = founded(handle).await;
+            let id = wait_for_bootstrap(handle).await;
             assert!(
-                begun_id.contains(&id),
-                "killed after {delay} ms: {id} is not in {begun_id}"
+                identity.contains(&id),
+                "killed after {delay} ms: {id} is not in {identity}"
             );
         }
         propose_note(&handles[0], "whole").await;
         for handle in &handles {
-            sees_note(handle, "whole").await;
+            wait_for_note(handle, "whole").await;
         }
         for agent in agents {
             agent.kill().await;
@@ -157,20 +157,20 @@ async fn a_founder_killed_in_the_middle_completes_the_same_cluster_when_it_is_ba
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_node_is_asked_a_change_goes_through_the_leader_and_its_answer_comes_back() {
-    let mut homes = homes::<3>();
-    let members = listed(&homes);
-    let agents: Vec<Agent> = homes.iter_mut().map(|home| home.start(&members)).collect();
-    let handles = started(&agents).await;
-    founded(&handles[2]).await;
+async fn proposals_are_forwarded_to_the_leader() {
+    let mut nodes = test_nodes::<3>();
+    let members = initial_members(&nodes);
+    let agents: Vec<Agent> = nodes.iter_mut().map(|node| node.start(&members)).collect();
+    let handles = wait_for_handles(&agents).await;
+    wait_for_bootstrap(&handles[2]).await;
     for (at, handle) in handles.iter().enumerate() {
         let text = format!("from {at}");
         propose_note(handle, &text).await;
         for other in &handles {
-            sees_note(other, &text).await;
+            wait_for_note(other, &text).await;
         }
         // A rejection by the state machine is returned unchanged.
-        let end = Command::ChangeSettings {
+        let invalid = Command::ChangeSettings {
             request: RequestId(format!("bad {at}")),
             settings: Box::new(Settings {
                 sync_standbys: 99,
@@ -179,7 +179,7 @@ async fn whatever_node_is_asked_a_change_goes_through_the_leader_and_its_answer_
             at: WallTime(0),
             by: String::new(),
         };
-        let refused = handle.propose(end, Duration::from_secs(20)).await;
+        let refused = handle.propose(invalid, Duration::from_secs(20)).await;
         assert!(matches!(refused, Err(ProposeError::Rejected(_))), "{refused:?}");
     }
     // The same request sent to two nodes is applied once.
@@ -203,10 +203,10 @@ async fn whatever_node_is_asked_a_change_goes_through_the_leader_and_its_answer_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_acknowledged_is_lost_when_leaders_are_killed_and_when_all_are_killed_at_once() {
-    let mut homes = homes::<3>();
-    let members = listed(&homes);
-    let mut agents: Vec<Option<Agent>> = homes.iter_mut().map(|home| Some(home.start(&members))).collect();
+async fn acknowledged_entries_survive_leader_and_total_loss() {
+    let mut nodes = test_nodes::<3>();
+    let members = initial_members(&nodes);
+    let mut agents: Vec<Option<Agent>> = nodes.iter_mut().map(|node| Some(node.start(&members))).collect();
     let mut acknowledged = Vec::new();
     for round in 0..3 {
         let mut handles = Vec::new();
@@ -228,19 +228,19 @@ async fn nothing_acknowledged_is_lost_when_leaders_are_killed_and_when_all_are_k
         propose_note(rest[0], &text).await;
         assert_ne!(leader(&rest).await.node_id(), leading.node_id());
         acknowledged.push(text);
-        agents[at] = Some(homes[at].start(&members));
-        let back = agents[at].as_ref().expect("started").handle().await;
+        agents[at] = Some(nodes[at].start(&members));
+        let restarted = agents[at].as_ref().expect("started").handle().await;
         for text in &acknowledged {
-            sees_note(&back, text).await;
+            wait_for_note(&restarted, text).await;
         }
     }
     for agent in &mut agents {
         agent.take().expect("running").kill().await;
     }
-    let agents: Vec<Agent> = homes.iter_mut().map(|home| home.start(&members)).collect();
-    for handle in started(&agents).await {
+    let agents: Vec<Agent> = nodes.iter_mut().map(|node| node.start(&members)).collect();
+    for handle in wait_for_handles(&agents).await {
         for text in &acknowledged {
-            sees_note(&handle, text).await;
+            wait_for_note(&handle, text).await;
         }
     }
     for agent in agents {
@@ -249,18 +249,18 @@ async fn nothing_acknowledged_is_lost_when_leaders_are_killed_and_when_all_are_k
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minority_takes_nothing_and_says_so_in_time() {
-    let mut homes = homes::<3>();
-    let members = listed(&homes);
-    let mut agents: Vec<Agent> = homes.iter_mut().map(|home| home.start(&members)).collect();
-    let handles = started(&agents).await;
-    founded(&handles[0]).await;
+async fn minority_rejects_proposals_within_deadline() {
+    let mut nodes = test_nodes::<3>();
+    let members = initial_members(&nodes);
+    let mut agents: Vec<Agent> = nodes.iter_mut().map(|node| node.start(&members)).collect();
+    let handles = wait_for_handles(&agents).await;
+    wait_for_bootstrap(&handles[0]).await;
     propose_note(&handles[0], "together").await;
-    let alone = agents.remove(0);
+    let survivor = agents.remove(0);
     for agent in agents {
         agent.kill().await;
     }
-    let handle = alone.handle().await;
+    let handle = survivor.handle().await;
     eventually("the leadership to lapse", || (!handle.leads()).then_some(())).await;
     let refused = handle.propose(note("alone"), Duration::from_millis(700)).await;
     assert!(
@@ -271,21 +271,21 @@ async fn a_minority_takes_nothing_and_says_so_in_time() {
         "{refused:?}"
     );
     assert!(!notes(&handle).contains(&"alone".to_owned()));
-    alone.kill().await;
+    survivor.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shut_down_raft_is_reported_as_stopped_and_refuses_with_that_reason() {
-    let mut homes = homes::<1>();
-    let members = listed(&homes);
-    let agent = homes[0].start(&members);
+async fn stopped_raft_reports_and_rejects_proposals() {
+    let mut nodes = test_nodes::<1>();
+    let members = initial_members(&nodes);
+    let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
-    founded(&handle).await;
+    wait_for_bootstrap(&handle).await;
     let mut health = handle.health();
     assert_eq!(*health.borrow(), RaftHealth::Running);
     handle.shutdown().await;
     tokio::time::timeout(
-        PATIENCE,
+        TIMEOUT,
         health.wait_for(|now| matches!(now, RaftHealth::Stopped { .. })),
     )
     .await
@@ -301,18 +301,18 @@ async fn a_shut_down_raft_is_reported_as_stopped_and_refuses_with_that_reason() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planned_end_hands_the_leadership_over() {
-    let mut homes = homes::<3>();
-    let members = listed(&homes);
-    let agents: Vec<Agent> = homes.iter_mut().map(|home| home.start(&members)).collect();
-    let handles = started(&agents).await;
-    founded(&handles[0]).await;
+async fn planned_shutdown_transfers_leadership() {
+    let mut nodes = test_nodes::<3>();
+    let members = initial_members(&nodes);
+    let agents: Vec<Agent> = nodes.iter_mut().map(|node| node.start(&members)).collect();
+    let handles = wait_for_handles(&agents).await;
+    wait_for_bootstrap(&handles[0]).await;
     let leading = leader(&refs(&handles)).await.clone();
     propose_note(&leading, "settled").await;
     for handle in &handles {
-        sees_note(handle, "settled").await;
+        wait_for_note(handle, "settled").await;
     }
-    leading.give_leadership_away().await;
+    leading.transfer_leadership().await;
     let next = eventually("another leader", || {
         handles
             .iter()
@@ -328,16 +328,16 @@ async fn a_planned_end_hands_the_leadership_over() {
 }
 
 async fn change_timing_under_writes<const N: usize>() {
-    let mut homes = homes::<N>();
-    let members = listed(&homes);
-    let start = |home: &mut Home| {
-        let mut config = home.config(&members);
+    let mut nodes = test_nodes::<N>();
+    let members = initial_members(&nodes);
+    let start = |node: &mut TestNode| {
+        let mut config = node.config(&members);
         config.timing = None;
-        home.start_with(config)
+        node.start_with(config)
     };
-    let agents: Vec<Agent> = homes.iter_mut().map(start).collect();
-    let handles = started(&agents).await;
-    founded(&handles[0]).await;
+    let agents: Vec<Agent> = nodes.iter_mut().map(start).collect();
+    let handles = wait_for_handles(&agents).await;
+    wait_for_bootstrap(&handles[0]).await;
     let change = Command::ChangeSettings {
         request: RequestId("wan".to_owned()),
         settings: Box::new(Settings {
@@ -360,7 +360,7 @@ async fn change_timing_under_writes<const N: usize>() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for handle in &handles {
-        sees_note(handle, "note 69").await;
+        wait_for_note(handle, "note 69").await;
         let mut seen = notes(handle);
         seen.dedup();
         assert_eq!(seen, written);

@@ -9,18 +9,18 @@ struct Cluster {
     disks: Vec<FaultyDisk>,
     agents: Vec<Agent>,
     handles: Vec<ConsensusHandle>,
-    homes: Vec<Home>,
+    homes: Vec<TestNode>,
     members: Vec<InitialMember>,
 }
 
 async fn three_nodes() -> Cluster {
-    let mut homes: Vec<Home> = ["n1", "n2", "n3"].map(Home::new).into();
-    let members: Vec<InitialMember> = homes.iter().map(Home::listed).collect();
-    let disks: Vec<FaultyDisk> = homes.iter().map(|_| FaultyDisk::default()).collect();
-    let agents: Vec<Agent> = homes
+    let mut nodes: Vec<TestNode> = ["n1", "n2", "n3"].map(TestNode::new).into();
+    let members: Vec<InitialMember> = nodes.iter().map(TestNode::initial_member).collect();
+    let disks: Vec<FaultyDisk> = nodes.iter().map(|_| FaultyDisk::default()).collect();
+    let agents: Vec<Agent> = nodes
         .iter_mut()
         .zip(&disks)
-        .map(|(home, disk)| home.start_on(&members, disk))
+        .map(|(node, disk)| node.start_on(&members, disk))
         .collect();
     let mut handles = Vec::new();
     for agent in &agents {
@@ -28,13 +28,13 @@ async fn three_nodes() -> Cluster {
     }
     propose_note(&handles[0], "founded").await;
     for handle in &handles {
-        sees_note(handle, "founded").await;
+        wait_for_note(handle, "founded").await;
     }
     Cluster {
         disks,
         agents,
         handles,
-        homes,
+        homes: nodes,
         members,
     }
 }
@@ -46,22 +46,22 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_disk_is_full_stops_says_why_and_is_replaced() {
+async fn leader_with_full_disk_stops_and_is_replaced() {
     let mut cluster = three_nodes().await;
     let at = cluster.leader().await;
-    cluster.disks[at].is_full();
+    cluster.disks[at].set_full();
     let other = (at + 1) % 3;
     propose_note(&cluster.handles[other], "without it").await;
     let mut health = cluster.handles[at].health();
     let stopped = health.wait_for(|now| matches!(now, RaftHealth::Stopped { .. }));
-    let told = tokio::time::timeout(PATIENCE, stopped)
+    let state = tokio::time::timeout(TIMEOUT, stopped)
         .await
         .expect("in time")
         .expect("reported")
         .clone();
     assert!(
-        matches!(&told, RaftHealth::Stopped { detail } if detail.contains("free space")),
-        "{told:?}"
+        matches!(&state, RaftHealth::Stopped { detail } if detail.contains("free space")),
+        "{state:?}"
     );
     assert!(!cluster.handles[at].leads());
     let refused = cluster.handles[at]
@@ -73,7 +73,7 @@ async fn a_leader_whose_disk_is_full_stops_says_why_and_is_replaced() {
     // Once the disk has space again, the agent restarts with all of its entries.
     cluster.agents.remove(at).kill().await;
     let agent = cluster.homes[at].start(&cluster.members);
-    sees_note(&agent.handle().await, "without it").await;
+    wait_for_note(&agent.handle().await, "without it").await;
     agent.kill().await;
     for agent in cluster.agents {
         agent.kill().await;
@@ -81,10 +81,10 @@ async fn a_leader_whose_disk_is_full_stops_says_why_and_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_a_slow_disk_hands_the_leadership_over() {
+async fn leader_with_slow_disk_transfers_leadership() {
     let cluster = three_nodes().await;
     let at = cluster.leader().await;
-    cluster.disks[at].syncs_take(Duration::from_millis(2_500));
+    cluster.disks[at].set_sync_delay(Duration::from_millis(2_500));
     // The others can commit without the slow disk, so only the leader's own disk monitoring makes it step down.
     let slow = cluster.handles[at].clone();
     let writing = tokio::spawn(async move { slow.propose(note("slowly"), Duration::from_secs(20)).await });
@@ -100,10 +100,10 @@ async fn a_leader_with_a_slow_disk_hands_the_leadership_over() {
     // The first proposal may or may not be acknowledged. If it was, it must have been applied.
     let outcome = writing.await.expect("no panic");
     if outcome.is_ok() {
-        sees_note(&cluster.handles[next], "slowly").await;
+        wait_for_note(&cluster.handles[next], "slowly").await;
     }
-    cluster.disks[at].syncs_take(Duration::ZERO);
-    sees_note(&cluster.handles[at], "quickly").await;
+    cluster.disks[at].set_sync_delay(Duration::ZERO);
+    wait_for_note(&cluster.handles[at], "quickly").await;
     for agent in cluster.agents {
         agent.kill().await;
     }

@@ -3,7 +3,7 @@
 mod cluster;
 mod disk;
 mod membership;
-mod peer_noise;
+mod peer_fuzz;
 mod peer_port;
 mod support;
 mod versions;

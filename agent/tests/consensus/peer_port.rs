@@ -10,14 +10,14 @@ use std::time::Duration;
 use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_of_another_cluster_or_for_another_number_is_refused_and_changes_nothing() {
-    let mut homes = [Home::new("n1")];
-    let members = vec![homes[0].listed()];
-    let agent = homes[0].start(&members);
+async fn rejects_messages_for_other_cluster_or_node() {
+    let mut nodes = [TestNode::new("n1")];
+    let members = vec![nodes[0].initial_member()];
+    let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
     propose_note(&handle, "before").await;
     let mut client = trust::Connector::new(trust::Trust::default())
-        .connect_to(&homes[0].address)
+        .connect_to(&nodes[0].address)
         .await
         .map(PeerClient::new)
         .expect("connects");
@@ -35,7 +35,7 @@ async fn a_message_of_another_cluster_or_for_another_number_is_refused_and_chang
             agent_version: String::new(),
         })
     };
-    for (route, says) in [
+    for (route, expected_error) in [
         (route("elsewhere", 2, 1), "for cluster elsewhere"),
         (route(&cluster, 2, 3), "the message is for node 3"),
         (route(&cluster, 1, 1), "must not share a state directory"),
@@ -47,7 +47,7 @@ async fn a_message_of_another_cluster_or_for_another_number_is_refused_and_chang
             ..Default::default()
         };
         let refused = client.append_entries(request).await.expect_err("refused");
-        assert!(refused.message().contains(says), "{refused}");
+        assert!(refused.message().contains(expected_error), "{refused}");
         let request = peer::VoteRequest {
             route: route.clone(),
             vote: Some(vote),
@@ -122,14 +122,14 @@ async fn a_message_of_another_cluster_or_for_another_number_is_refused_and_chang
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pre_vote_changes_nothing_and_a_vote_needs_the_leaders_word_while_it_lives() {
-    let mut homes = [Home::new("n1")];
-    let members = vec![homes[0].listed()];
-    let agent = homes[0].start(&members);
+async fn live_leader_blocks_votes_except_for_transfer() {
+    let mut nodes = [TestNode::new("n1")];
+    let members = vec![nodes[0].initial_member()];
+    let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
     propose_note(&handle, "before").await;
     let mut client = trust::Connector::new(trust::Trust::default())
-        .connect_to(&homes[0].address)
+        .connect_to(&nodes[0].address)
         .await
         .map(PeerClient::new)
         .expect("connects");
@@ -170,25 +170,25 @@ async fn a_pre_vote_changes_nothing_and_a_vote_needs_the_leaders_word_while_it_l
         assert!(handle.leads());
     }
     // A leadership transfer is exempt.
-    let wanted = peer::VoteRequest {
+    let transfer = peer::VoteRequest {
         leadership_transfer: true,
         ..request
     };
-    let reply = client.request_vote(wanted).await.expect("an answer").into_inner();
+    let reply = client.request_vote(transfer).await.expect("an answer").into_inner();
     assert!(reply.granted && reply.vote == Some(vote), "{reply:?}");
     propose_note(&handle, "elected again").await;
     agent.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn noise_on_the_port_harms_nobody() {
-    let mut homes = [Home::new("n1")];
-    let members = vec![homes[0].listed()];
-    let agent = homes[0].start(&members);
+async fn survives_garbage_on_peer_port() {
+    let mut nodes = [TestNode::new("n1")];
+    let members = vec![nodes[0].initial_member()];
+    let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
     propose_note(&handle, "before").await;
-    let address = homes[0].address;
-    let noises: Vec<Vec<u8>> = vec![
+    let address = nodes[0].address;
+    let inputs: Vec<Vec<u8>> = vec![
         Vec::new(),
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
         vec![0xff; 70_000],
@@ -200,13 +200,13 @@ async fn noise_on_the_port_harms_nobody() {
     ];
     let mut idle = Vec::new();
     tokio::task::spawn_blocking(move || {
-        for noise in noises {
+        for garbage in inputs {
             let mut socket = TcpStream::connect(address).expect("connects");
             socket
                 .set_read_timeout(Some(Duration::from_millis(300)))
                 .expect("timeout");
             // The server may close the connection at any point.
-            drop(socket.write_all(&noise));
+            drop(socket.write_all(&garbage));
             drop(socket.read(&mut [0; 1_000]));
             idle.push(socket);
         }

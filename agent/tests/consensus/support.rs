@@ -3,7 +3,7 @@
 
 use agent_consensus::store::{AppendFile, Directory, OpenError, StateDir};
 use agent_consensus::{
-    ConsensusHandle, ConsensusRoom, InitialMember, RaftTiming, StartConfig, StartError, peer_server,
+    ConsensusHandle, ConsensusStartup, InitialMember, RaftTiming, StartConfig, StartError, peer_server,
 };
 use agent_core::cluster::{Applied, Command, Member, MemberKind, Settings};
 use agent_core::time::WallTime;
@@ -20,12 +20,12 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::TcpListenerStream;
 
 /// Longer than any operation takes on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 static START_ID: AtomicU64 = AtomicU64::new(1);
 
 /// A node's state directory and address, which outlive its agent.
-pub struct Home {
+pub struct TestNode {
     pub name: String,
     pub address: SocketAddr,
     dir: tempfile::TempDir,
@@ -33,11 +33,11 @@ pub struct Home {
     port: Option<TcpListener>,
 }
 
-impl Home {
-    pub fn new(name: &str) -> Home {
+impl TestNode {
+    pub fn new(name: &str) -> TestNode {
         let port = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = port.local_addr().expect("bound");
-        Home {
+        TestNode {
             name: name.to_owned(),
             address,
             dir: tempfile::tempdir().expect("a temporary directory"),
@@ -49,7 +49,7 @@ impl Home {
         self.dir.path().join("state")
     }
 
-    pub fn listed(&self) -> InitialMember {
+    pub fn initial_member(&self) -> InitialMember {
         InitialMember {
             name: self.name.clone(),
             peer: self.address.to_string(),
@@ -98,8 +98,8 @@ impl Home {
     }
 
     pub fn start_with(&mut self, config: StartConfig) -> Agent {
-        let room = open_when_free(&config);
-        self.start_room(room)
+        let consensus = open_when_free(&config);
+        self.spawn_agent(consensus)
     }
 
     /// Starts an agent whose Raft log is stored on `disk`.
@@ -110,15 +110,15 @@ impl Home {
             real: state_dir,
             disk: disk.clone(),
         };
-        let room = ConsensusRoom::open_in(config, Box::new(directory)).expect("opens");
-        self.start_room(room)
+        let consensus = ConsensusStartup::open_in(config, Box::new(directory)).expect("opens");
+        self.spawn_agent(consensus)
     }
 
-    fn start_room(&mut self, room: ConsensusRoom) -> Agent {
+    fn spawn_agent(&mut self, consensus: ConsensusStartup) -> Agent {
         let listener = self.port.take().unwrap_or_else(|| bind_again(self.address));
         listener.set_nonblocking(true).expect("nonblocking");
-        let service = peer_server(room.rpc());
-        let waiting_for = room.waiting_for();
+        let service = peer_server(consensus.rpc());
+        let waiting_for = consensus.waiting_for();
         let (started, handle) = watch::channel(None);
         // Each agent has its own runtime. Dropping it cancels all of the agent's tasks, like a process exit.
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -136,7 +136,7 @@ impl Home {
                 .expect("serve");
         });
         runtime.spawn(async move {
-            match room.join_or_found().await {
+            match consensus.join_or_bootstrap().await {
                 Ok(handle) => drop(started.send_replace(Some(handle))),
                 Err(StartError::Raft(error)) => panic!("Raft did not start: {error}"),
                 Err(error) => panic!("did not start: {error}"),
@@ -151,13 +151,13 @@ impl Home {
     }
 }
 
-fn open_when_free(config: &StartConfig) -> ConsensusRoom {
-    open_until_free(|| ConsensusRoom::open(config.clone()))
+fn open_when_free(config: &StartConfig) -> ConsensusStartup {
+    open_until_free(|| ConsensusStartup::open(config.clone()))
 }
 
 /// Retries `open` while the directory is locked. A killed agent releases it only once its writer thread has stopped.
 fn open_until_free<T>(open: impl Fn() -> Result<T, OpenError>) -> T {
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + TIMEOUT;
     loop {
         match open() {
             Ok(opened) => return opened,
@@ -170,7 +170,7 @@ fn open_until_free<T>(open: impl Fn() -> Result<T, OpenError>) -> T {
 }
 
 fn bind_again(address: SocketAddr) -> TcpListener {
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + TIMEOUT;
     loop {
         let socket =
             socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).expect("a socket");
@@ -185,27 +185,27 @@ fn bind_again(address: SocketAddr) -> TcpListener {
 
 /// Injects faults into a disk.
 #[derive(Clone, Default)]
-pub struct FaultyDisk(Arc<Mutex<Ailment>>);
+pub struct FaultyDisk(Arc<Mutex<DiskFaults>>);
 
 #[derive(Clone, Copy, Default)]
-struct Ailment {
-    sync_takes: Duration,
+struct DiskFaults {
+    sync_delay: Duration,
     full: bool,
 }
 
 impl FaultyDisk {
-    pub fn syncs_take(&self, time: Duration) {
-        self.0.lock().expect("no panic").sync_takes = time;
+    pub fn set_sync_delay(&self, time: Duration) {
+        self.0.lock().expect("no panic").sync_delay = time;
     }
 
-    pub fn is_full(&self) {
+    pub fn set_full(&self) {
         self.0.lock().expect("no panic").full = true;
     }
 
-    fn suffer(&self) -> io::Result<()> {
-        let ailment = *self.0.lock().expect("no panic");
-        std::thread::sleep(ailment.sync_takes);
-        if ailment.full {
+    fn inject_faults(&self) -> io::Result<()> {
+        let faults = *self.0.lock().expect("no panic");
+        std::thread::sleep(faults.sync_delay);
+        if faults.full {
             Err(io::ErrorKind::StorageFull.into())
         } else {
             Ok(())
@@ -223,7 +223,7 @@ impl Directory for FaultyDirectory {
         self.real.read(name)
     }
     fn replace(&mut self, name: &str, contents: &[u8]) -> io::Result<()> {
-        self.disk.suffer()?;
+        self.disk.inject_faults()?;
         self.real.replace(name, contents)
     }
     fn open_to_append(&mut self, name: &str) -> io::Result<Box<dyn AppendFile>> {
@@ -233,8 +233,8 @@ impl Directory for FaultyDirectory {
             disk: self.disk.clone(),
         }))
     }
-    fn show(&self, name: &str) -> String {
-        self.real.show(name)
+    fn display_path(&self, name: &str) -> String {
+        self.real.display_path(name)
     }
 }
 
@@ -244,14 +244,14 @@ struct FaultyFile {
 }
 
 impl AppendFile for FaultyFile {
-    fn cut(&mut self, len: u64) -> io::Result<()> {
-        self.real.cut(len)
+    fn truncate(&mut self, len: u64) -> io::Result<()> {
+        self.real.truncate(len)
     }
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.real.append(bytes)
     }
     fn sync(&mut self) -> io::Result<()> {
-        self.disk.suffer()?;
+        self.disk.inject_faults()?;
         self.real.sync()
     }
 }
@@ -268,7 +268,7 @@ impl Agent {
     /// Waits until this agent belongs to a cluster, and returns its handle.
     pub async fn handle(&self) -> ConsensusHandle {
         let mut handle = self.handle.clone();
-        let started = tokio::time::timeout(PATIENCE, handle.wait_for(Option::is_some));
+        let started = tokio::time::timeout(TIMEOUT, handle.wait_for(Option::is_some));
         match started.await {
             Ok(Ok(handle)) => handle.clone().expect("waited for"),
             _ => panic!(
@@ -284,12 +284,12 @@ impl Agent {
     }
 
     /// Waits until one of the agent's reasons for waiting contains `part`.
-    pub async fn says(&mut self, part: &str) {
+    pub async fn wait_for_reason(&mut self, part: &str) {
         let name = self.name.clone();
-        let said = self
+        let reported = self
             .waiting_for
             .wait_for(|reasons| reasons.iter().any(|reason| reason.contains(part)));
-        if tokio::time::timeout(PATIENCE, said).await.is_err() {
+        if tokio::time::timeout(TIMEOUT, reported).await.is_err() {
             panic!(
                 "{name} does not say {part:?}, but {:?}",
                 *self.waiting_for.borrow()
@@ -300,7 +300,7 @@ impl Agent {
     /// Stops the agent abruptly.
     pub async fn kill(mut self) {
         let runtime = self.runtime.take().expect("running");
-        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(PATIENCE))
+        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TIMEOUT))
             .await
             .expect("ends");
         // A test may still hold a handle, which keeps the state directory locked.
@@ -321,7 +321,7 @@ impl Drop for Agent {
 
 /// Waits until `condition` returns a value.
 pub async fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = condition() {
             return found;
@@ -349,7 +349,7 @@ pub fn note(text: &str) -> Command {
 
 /// Retries a proposal until it is acknowledged. The note may therefore be applied twice.
 pub async fn propose_note(handle: &ConsensusHandle, text: &str) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
         match handle.propose(note(text), Duration::from_secs(5)).await {
             Ok(Applied::Done) => return,
@@ -371,7 +371,7 @@ pub fn notes(handle: &ConsensusHandle) -> Vec<String> {
 }
 
 /// Waits until `handle` has applied a note with this text.
-pub async fn sees_note(handle: &ConsensusHandle, text: &str) {
+pub async fn wait_for_note(handle: &ConsensusHandle, text: &str) {
     eventually(&format!("the note {text}"), || {
         notes(handle).iter().any(|note| note == text).then_some(())
     })

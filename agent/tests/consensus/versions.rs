@@ -1,7 +1,7 @@
 //! Tests agents of different feature levels. An agent that is too old for a cluster reports that, and may not join.
 
 use crate::support::*;
-use agent_consensus::ConsensusRoom;
+use agent_consensus::ConsensusStartup;
 use agent_consensus::store::OpenError;
 use agent_core::cluster::{Command, FEATURE_LEVEL};
 use agent_ports::Consensus;
@@ -43,32 +43,32 @@ fn append(cluster_id: &str, command: &serde_json::Value) -> peer::AppendRequest 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_its_leader_has_left_behind_ends_and_says_what_to_install() {
+async fn outdated_agent_stops_and_names_required_version() {
     for command in [
         raise_to(FEATURE_LEVEL + 1),
         serde_json::json!({ "do": "unheard-of" }),
     ] {
-        let mut homes = [Home::new("n1")];
-        let members = vec![homes[0].listed()];
-        let agent = homes[0].start(&members);
+        let mut nodes = [TestNode::new("n1")];
+        let members = vec![nodes[0].initial_member()];
+        let agent = nodes[0].start(&members);
         let handle = agent.handle().await;
         propose_note(&handle, "before").await;
         let mut client = trust::Connector::new(trust::Trust::default())
-            .connect_to(&homes[0].address)
+            .connect_to(&nodes[0].address)
             .await
             .map(PeerClient::new)
             .expect("connects");
 
         // A message from a node that is not the leader has no such effect.
-        let mut stray = append(handle.cluster_id(), &command);
-        stray.vote = Some(peer::Vote::default());
-        let refusal = client.append_entries(stray).await.expect_err("refused");
+        let mut non_leader = append(handle.cluster_id(), &command);
+        non_leader.vote = Some(peer::Vote::default());
+        let refusal = client.append_entries(non_leader).await.expect_err("refused");
         assert_eq!(refusal.code(), Code::FailedPrecondition);
         assert_eq!(handle.too_old(), None);
 
         let newer = append(handle.cluster_id(), &command);
         client.append_entries(newer).await.expect_err("refused");
-        let why = tokio::time::timeout(PATIENCE, handle.failed())
+        let why = tokio::time::timeout(TIMEOUT, handle.failed())
             .await
             .expect("it ends");
         assert!(why.contains("install pgctl 77.0.1 or newer"), "{why}");
@@ -77,10 +77,10 @@ async fn an_agent_that_its_leader_has_left_behind_ends_and_says_what_to_install(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_newer_agent_has_left_on_the_disk_is_no_damage() {
-    let mut homes = [Home::new("n1")];
-    let members = vec![homes[0].listed()];
-    let agent = homes[0].start(&members);
+async fn newer_log_format_is_not_reported_as_damage() {
+    let mut nodes = [TestNode::new("n1")];
+    let members = vec![nodes[0].initial_member()];
+    let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
     let raise: Command = serde_json::from_value(raise_to(FEATURE_LEVEL + 1)).expect("a command");
     // Write the entry as a newer agent would.
@@ -89,23 +89,23 @@ async fn what_a_newer_agent_has_left_on_the_disk_is_no_damage() {
         .await
         .expect("raised");
     agent.kill().await;
-    std::fs::write(homes[0].state_dir().join("agent-version"), "77.0.1").expect("written");
-    let Err(error) = ConsensusRoom::open(homes[0].config(&members)) else {
+    std::fs::write(nodes[0].state_dir().join("agent-version"), "77.0.1").expect("written");
+    let Err(error) = ConsensusStartup::open(nodes[0].config(&members)) else {
         panic!("it was read");
     };
     assert!(matches!(error, OpenError::TooOld { .. }), "{error}");
-    let said = error.to_string();
+    let message = error.to_string();
     assert!(
-        said.contains("raft.log") && said.contains("install pgctl 77.0.1 or newer"),
-        "{said}"
+        message.contains("raft.log") && message.contains("install pgctl 77.0.1 or newer"),
+        "{message}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_is_too_old_for_the_cluster_is_refused_with_that_reason() {
-    let mut homes = [Home::new("n1"), Home::new("n2")];
-    let members = vec![homes[0].listed()];
-    let agent = homes[0].start(&members);
+async fn join_of_outdated_agent_is_rejected() {
+    let mut nodes = [TestNode::new("n1"), TestNode::new("n2")];
+    let members = vec![nodes[0].initial_member()];
+    let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
     let raise: Command = serde_json::from_value(raise_to(FEATURE_LEVEL)).expect("a command");
     handle
@@ -113,20 +113,20 @@ async fn an_agent_that_is_too_old_for_the_cluster_is_refused_with_that_reason() 
         .await
         .expect("raised");
     let mut client = trust::Connector::new(trust::Trust::default())
-        .connect_to(&homes[0].address)
+        .connect_to(&nodes[0].address)
         .await
         .map(PeerClient::new)
         .expect("connects");
     let request = peer::JoinRequest {
         cluster_name: "testing".to_owned(),
-        member: serde_json::to_vec(&homes[1].member()).expect("plain data"),
+        member: serde_json::to_vec(&nodes[1].member()).expect("plain data"),
         start_id: 5,
         passed_on: false,
         // Agents of commit 0b0d566 do not know this field, so it has its default.
         feature_level: 0,
     };
-    let mut ask = async |request| client.join(request).await.expect("answered").into_inner().answer;
-    let Some(peer::join_reply::Answer::Refused(why)) = ask(request.clone()).await else {
+    let mut join_answer = async |request| client.join(request).await.expect("answered").into_inner().answer;
+    let Some(peer::join_reply::Answer::Refused(why)) = join_answer(request.clone()).await else {
         panic!("it was not refused");
     };
     assert!(why.contains("\"n2\" is too old for cluster \"testing\""), "{why}");
@@ -134,7 +134,7 @@ async fn an_agent_that_is_too_old_for_the_cluster_is_refused_with_that_reason() 
         feature_level: FEATURE_LEVEL,
         ..request
     };
-    let Some(peer::join_reply::Answer::Refused(why)) = ask(newer).await else {
+    let Some(peer::join_reply::Answer::Refused(why)) = join_answer(newer).await else {
         panic!("it is no member");
     };
     assert!(why.contains("pgctl member add"), "{why}");

@@ -32,7 +32,7 @@ impl SimDisk {
     }
 
     /// Drops the last record although it was acknowledged, which a correct disk never does.
-    pub fn forget(&self) {
+    pub fn lose_last_record(&self) {
         let mut contents = self.0.lock().expect("no panic");
         let from = contents.last_record;
         if let Some(log) = contents.files.get_mut(LOG_FILE)
@@ -58,13 +58,13 @@ impl Directory for SimDisk {
     fn open_to_append(&mut self, _name: &str) -> io::Result<Box<dyn AppendFile>> {
         Ok(Box::new(self.clone()))
     }
-    fn show(&self, name: &str) -> String {
+    fn display_path(&self, name: &str) -> String {
         format!("disk/{name}")
     }
 }
 
 impl AppendFile for SimDisk {
-    fn cut(&mut self, len: u64) -> io::Result<()> {
+    fn truncate(&mut self, len: u64) -> io::Result<()> {
         let mut disk = self.0.lock().expect("no panic");
         let len = usize::try_from(len).expect("small");
         disk.files.get_mut(LOG_FILE).expect("a log").truncate(len);

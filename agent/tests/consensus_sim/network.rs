@@ -52,7 +52,7 @@ impl SimNetwork {
     }
 
     /// Draws the delay of a message, or returns `None` if the message is lost.
-    fn passage(&self, from: u64, to: u64, kind: u64) -> Option<Duration> {
+    fn draw_delay(&self, from: u64, to: u64, kind: u64) -> Option<Duration> {
         self.with(|links| {
             let delay = if links.random.chance(3) {
                 links.random.between_ms(20, 200)
@@ -107,20 +107,20 @@ impl SimLink {
     ) -> Result<T, RPCError<SimTypes>> {
         let kind = action as u64;
         let exchange = async {
-            let Some(there) = self.network.passage(self.me, self.target, kind) else {
+            let Some(request_delay) = self.network.draw_delay(self.me, self.target, kind) else {
                 return std::future::pending().await;
             };
-            tokio::time::sleep(there).await;
+            tokio::time::sleep(request_delay).await;
             let Some(node) = self.network.with(|links| links.nodes.get(&self.target).cloned()) else {
                 return Err(Unreachable::from_string("the node is down").into());
             };
             let Some(answer) = handle(node).await else {
                 return Err(NetworkError::from_string("the node's Raft has stopped").into());
             };
-            let Some(back) = self.network.passage(self.target, self.me, kind + 16) else {
+            let Some(reply_delay) = self.network.draw_delay(self.target, self.me, kind + 16) else {
                 return std::future::pending().await;
             };
-            tokio::time::sleep(back).await;
+            tokio::time::sleep(reply_delay).await;
             Ok(answer)
         };
         match tokio::time::timeout(deadline, exchange).await {

@@ -2,7 +2,7 @@
 //! node, so that a crash of the node aborts all of its tasks.
 
 use super::watch::SimWatch;
-use agent_consensus::types::{Answer, Entry, LeaderId, Payload, Proposal, RaftNode, RaftTypes, Vote};
+use agent_consensus::types::{ApplyResult, Entry, LeaderId, Payload, Proposal, RaftNode, RaftTypes, Vote};
 use openraft::RaftTypeConfig;
 use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::rt::{AsyncRuntime, OptionalSend};
@@ -18,7 +18,7 @@ pub type SimRaft = openraft::Raft<SimTypes, agent_consensus::StateMachine>;
 openraft::declare_raft_types!(
     pub SimTypes:
         D = Proposal,
-        R = Answer,
+        R = ApplyResult,
         NodeId = u64,
         Node = RaftNode,
         Term = u64,
@@ -39,7 +39,7 @@ tokio::task_local! {
 
 impl Tasks {
     /// Runs `future` so that every task that it spawns is added to this set.
-    pub async fn own<F: Future>(&self, future: F) -> F::Output {
+    pub async fn scope<F: Future>(&self, future: F) -> F::Output {
         OWNER.scope(self.clone(), future).await
     }
 

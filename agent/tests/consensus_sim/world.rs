@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 pub struct Plan {
     pub nodes: u64,
     /// How long faults are injected.
-    pub trouble: Duration,
+    pub fault_duration: Duration,
     /// Crashed disks lose their last acknowledged record. The checks must detect this.
     pub forgetful_disks: bool,
 }
@@ -32,7 +32,7 @@ impl Default for Plan {
     fn default() -> Self {
         Plan {
             nodes: 3,
-            trouble: Duration::from_secs(15),
+            fault_duration: Duration::from_secs(15),
             forgetful_disks: false,
         }
     }
@@ -53,7 +53,7 @@ pub struct Outcome {
 }
 
 /// Longer than any group needs to recover after the last fault.
-const HEALING: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs one seed on this thread.
 pub fn run(seed: u64, plan: Plan) -> Outcome {
@@ -64,8 +64,8 @@ pub fn run(seed: u64, plan: Plan) -> Outcome {
         .expect("a runtime");
     runtime.block_on(seeded(seed, async move {
         let mut world = World::new(seed, plan);
-        world.begin().await;
-        world.trouble().await;
+        world.bootstrap().await;
+        world.inject_faults().await;
         world.heal().await;
         world.outcome()
     }))
@@ -76,7 +76,7 @@ struct World {
     random: Random,
     network: SimNetwork,
     disks: BTreeMap<u64, SimDisk>,
-    slow: BTreeMap<u64, Arc<Mutex<u64>>>,
+    max_disk_delay_ms: BTreeMap<u64, Arc<Mutex<u64>>>,
     running: BTreeMap<u64, Running>,
     acknowledged: Arc<Mutex<BTreeSet<String>>>,
     proposals: u64,
@@ -103,7 +103,7 @@ impl World {
             plan,
             network,
             disks: nodes.clone().map(|node| (node, SimDisk::default())).collect(),
-            slow: nodes.map(|node| (node, Arc::new(Mutex::new(2)))).collect(),
+            max_disk_delay_ms: nodes.map(|node| (node, Arc::new(Mutex::new(2)))).collect(),
             random,
             running: BTreeMap::new(),
             acknowledged: Arc::default(),
@@ -117,7 +117,7 @@ impl World {
         }
     }
 
-    async fn begin(&mut self) {
+    async fn bootstrap(&mut self) {
         for node in 1..=self.plan.nodes {
             self.start(node).await;
         }
@@ -127,7 +127,7 @@ impl World {
         let first = &self.running[&1];
         first
             .tasks
-            .own(first.raft.initialize(members))
+            .scope(first.raft.initialize(members))
             .await
             .expect("a fresh group");
     }
@@ -149,7 +149,7 @@ impl World {
             max_in_snapshot_log_to_keep: 5,
             replication_lag_threshold: 40,
             ..RaftTiming::LAN
-                .of_node(NodeId(node))
+                .staggered_for(NodeId(node))
                 .raft_config("sim")
                 .expect("sound")
         };
@@ -158,13 +158,13 @@ impl World {
             me: node,
             target: node,
         };
-        let slow = Arc::clone(&self.slow[&node]);
+        let max_disk_delay_ms = Arc::clone(&self.max_disk_delay_ms[&node]);
         let mut random = Random::new(self.random.next());
         let started = tasks
-            .own(async {
+            .scope(async {
                 SimRuntime::spawn(async move {
                     while let Some(job) = worker.next().await {
-                        let slowest = *slow.lock().expect("no panic");
+                        let slowest = *max_disk_delay_ms.lock().expect("no panic");
                         sleep(random.between_ms(0, slowest)).await;
                         if !worker.perform(job) {
                             return;
@@ -190,20 +190,20 @@ impl World {
         self.network.with(|links| links.nodes.remove(&node));
         running.tasks.crash();
         if self.plan.forgetful_disks {
-            self.disks[&node].forget();
+            self.disks[&node].lose_last_record();
         } else {
             self.disks[&node].crash(&mut self.random);
         }
         self.outcome.crashes += 1;
     }
 
-    async fn trouble(&mut self) {
-        let end = Instant::now() + self.plan.trouble;
+    async fn inject_faults(&mut self) {
+        let end = Instant::now() + self.plan.fault_duration;
         let mut next_fault = Instant::now() + Duration::from_secs(1);
         while Instant::now() < end && self.outcome.violations.is_empty() {
             let pause = self.random.between_ms(5, 40);
             sleep(pause).await;
-            self.look();
+            self.check_invariants();
             self.propose();
             if Instant::now() >= next_fault {
                 self.fault().await;
@@ -245,7 +245,7 @@ impl World {
             7 => self.network.with(|links| links.cut.clear()),
             8 => {
                 let slowest = [2, 2, 50, 800][usize::try_from(self.random.below(4)).expect("small")];
-                *self.slow[&node].lock().expect("no panic") = slowest;
+                *self.max_disk_delay_ms[&node].lock().expect("no panic") = slowest;
             }
             _ => {
                 let percent = [0, 0, 2, 20][usize::try_from(self.random.below(4)).expect("small")];
@@ -279,7 +279,7 @@ impl World {
     }
 
     /// Checks the invariants that must hold at all times.
-    fn look(&mut self) {
+    fn check_invariants(&mut self) {
         let mut found = Vec::new();
         for (node, running) in &self.running {
             let metrics = running.raft.metrics().borrow_watched().clone();
@@ -325,18 +325,18 @@ impl World {
             links.lost_percent = 0;
         });
         for node in 1..=self.plan.nodes {
-            *self.slow[&node].lock().expect("no panic") = 2;
+            *self.max_disk_delay_ms[&node].lock().expect("no panic") = 2;
             if !self.running.contains_key(&node) {
                 self.start(node).await;
             }
         }
-        let end = Instant::now() + HEALING;
+        let end = Instant::now() + RECOVERY_TIMEOUT;
         let mut missing = String::from("nothing was looked at");
         while Instant::now() < end && self.outcome.violations.is_empty() {
             sleep(Duration::from_millis(50)).await;
-            self.look();
+            self.check_invariants();
             self.propose();
-            match self.what_is_missing() {
+            match self.recovery_blocker() {
                 None => return,
                 Some(what) => missing = what,
             }
@@ -345,15 +345,15 @@ impl World {
     }
 
     /// Returns why the group has not recovered: it has no leader, or a node lacks an acknowledged entry.
-    fn what_is_missing(&self) -> Option<String> {
+    fn recovery_blocker(&self) -> Option<String> {
         let acknowledged = self.acknowledged.lock().expect("no panic");
         if !self.running.values().any(|running| running.raft.is_leader()) {
             return Some("there is no leader".to_owned());
         }
         for (node, running) in &self.running {
             let state = running.view.state();
-            let has: BTreeSet<&String> = state.events.iter().map(|event| &event.text).collect();
-            if let Some(lost) = acknowledged.iter().find(|text| !has.contains(text)) {
+            let applied: BTreeSet<&String> = state.events.iter().map(|event| &event.text).collect();
+            if let Some(lost) = acknowledged.iter().find(|text| !applied.contains(text)) {
                 return Some(format!("node {node} does not have the acknowledged {lost}"));
             }
         }
@@ -376,6 +376,6 @@ impl World {
 
 /// Asserts at compile time that the simulation uses the agent's Raft types, except for the runtime.
 const _: fn() = || {
-    fn of_this_house<C: agent_consensus::types::HouseTypes>() {}
-    of_this_house::<SimTypes>();
+    fn assert_agent_types<C: agent_consensus::types::PgctlRaftTypes>() {}
+    assert_agent_types::<SimTypes>();
 };

@@ -2,7 +2,7 @@
 //! all nodes share, so these tests cover the effects of decisions rather than consensus.
 
 mod nodes;
-mod noise;
+mod fuzz;
 mod shared_log;
 
 use agent_core::cluster::{Command, SwitchoverPhase};
@@ -12,7 +12,7 @@ use agent_core::view::Server;
 use nodes::{Nodes, wait};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_created_loses_its_primary_and_switches_over() {
+async fn cluster_bootstraps_fails_over_and_switches_back() {
     let Some(mut nodes) = Nodes::start(3).await else {
         return;
     };
@@ -30,7 +30,7 @@ async fn a_cluster_is_created_loses_its_primary_and_switches_over() {
     assert_ne!(first, second, "a server in sync was there to take over");
     wait("all in sync again", || nodes.settled(2)).await;
 
-    noise::changes_nothing(&nodes).await;
+    fuzz::assert_fuzzing_is_harmless(&nodes).await;
     wait("all still in sync", || nodes.settled(2)).await;
 
     // Switch back to the first node.

@@ -1,17 +1,17 @@
 //! Runs several nodes in one process, each with its own PostgreSQL server.
 
-use crate::shared_log::{Seat, SharedLog};
+use crate::shared_log::{SharedLogHandle, SharedLog};
 use agent::driver::coordinator::Coordinator;
-use agent::driver::node::{Node, Start};
+use agent::driver::node::{Node, NodeStartup};
 use agent::driver::supervision::SupervisionService;
 use agent::driver::{Clock, follow_state, node_loop, reporter};
-use agent::guard_command::kill_by;
+use agent::guard_command::kill_callback;
 use agent::lease::Fences;
 use agent_core::cluster::{ClusterState, Command, Member, MemberKind, Secrets, Settings};
 use agent_core::ids::NodeId;
 use agent_core::sabotage::Rule;
 use agent_core::view::{NodeReport, Server};
-use agent_fencing::{Fencer, Hold};
+use agent_fencing::{Fencer, ServerControl};
 use agent_postgres::{Credentials, Instance, InstanceConfig};
 use proto::supervision::supervision_server::SupervisionServer;
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,19 +106,19 @@ impl Nodes {
         let mut nodes = BTreeMap::new();
         let mut loops = Vec::new();
         for (id, ((listener, address), port)) in ids().zip(peers.into_iter().zip(postgres)) {
-            let seat = Seat {
+            let consensus = SharedLogHandle {
                 node: id,
                 leader: NodeId(count),
                 log: log.clone(),
             };
-            let place = Place {
+            let params = NodeParams {
                 root: dir.path(),
                 bin_dir: &bin_dir,
                 id,
                 port,
                 secrets: &secrets,
             };
-            let (node, instance, running) = start_node(place, seat, listener, address, &stopped);
+            let (node, instance, running) = start_node(params, consensus, listener, address, &stopped);
             nodes.insert(id, (node, instance));
             loops.push(running);
         }
@@ -163,7 +163,7 @@ impl Nodes {
         state
             .promotion
             .is_some_and(|promotion| promotion.epoch == state.epoch)
-            && !state.sync_unsettled()
+            && !state.has_multiple_sync_rules()
             && state
                 .sync_rule()
                 .is_some_and(|rule| rule.k == 1 && rule.members.len() == members)
@@ -201,7 +201,7 @@ impl Drop for Nodes {
     }
 }
 
-struct Place<'a> {
+struct NodeParams<'a> {
     root: &'a Path,
     bin_dir: &'a Path,
     id: NodeId,
@@ -210,22 +210,22 @@ struct Place<'a> {
 }
 
 fn start_node(
-    place: Place<'_>,
-    seat: Seat,
+    params: NodeParams<'_>,
+    consensus: SharedLogHandle,
     listener: TcpListener,
     address: SocketAddr,
     stop: &watch::Receiver<bool>,
 ) -> (Arc<Node>, Instance, JoinHandle<()>) {
-    let home = place.root.join(format!("n{}", place.id));
-    let state_dir = home.join("state");
+    let node_dir = params.root.join(format!("n{}", params.id));
+    let state_dir = node_dir.join("state");
     let config = InstanceConfig {
-        node_name: format!("n{}", place.id),
+        node_name: format!("n{}", params.id),
         cluster_name: format!("driver-{}", std::process::id()),
-        data_dir: home.join("pg").join("data"),
-        bin_dir: Some(place.bin_dir.to_owned()),
-        socket_dir: home.join("run"),
+        data_dir: node_dir.join("pg").join("data"),
+        bin_dir: Some(params.bin_dir.to_owned()),
+        socket_dir: node_dir.join("run"),
         listen_addresses: "127.0.0.1".to_owned(),
-        port: place.port,
+        port: params.port,
         os_user: None,
         parameters: BTreeMap::from([("shared_buffers".to_owned(), "32MB".to_owned())]),
         hba: vec!["host all all all trust".to_owned()],
@@ -238,24 +238,24 @@ fn start_node(
         wal_commands: None,
         state_dir: state_dir.clone(),
     };
-    for folder in [&state_dir, &home.join("run"), &home.join("pg")] {
-        std::fs::create_dir_all(folder).expect("a directory");
+    for path in [&state_dir, &node_dir.join("run"), &node_dir.join("pg")] {
+        std::fs::create_dir_all(path).expect("a directory");
     }
-    for folder in [home.join("run"), home.join("pg")] {
-        give_to_server(&folder);
+    for path in [node_dir.join("run"), node_dir.join("pg")] {
+        chown_to_postgres(&path);
     }
     let credentials = Credentials {
         replication_user: "pgctl_replication".to_owned(),
-        replication_password: place.secrets.replication_password.clone(),
+        replication_password: params.secrets.replication_password.clone(),
         rewind_user: "pgctl_rewind".to_owned(),
-        rewind_password: place.secrets.rewind_password.clone(),
-        outside: std::collections::BTreeMap::new(),
+        rewind_password: params.secrets.rewind_password.clone(),
+        source_tls_options: std::collections::BTreeMap::new(),
     };
     let instance = Instance::open(config, credentials).expect("an instance");
-    let (killer, witness) = (instance.killer(), instance.killer());
-    let fencer = Fencer::start(Hold {
-        kill: kill_by(killer, Rule::Fence),
-        only_finishes: Box::new(move || witness.only_finishes()),
+    let (killer, observer) = (instance.killer(), instance.killer());
+    let fencer = Fencer::start(ServerControl {
+        kill: kill_callback(killer, Rule::Fence),
+        is_only_finishing: Box::new(move || observer.is_only_finishing()),
     })
     .expect("a thread");
     let promise = Settings::default().timing.promise();
@@ -267,12 +267,12 @@ fn start_node(
         agent::lease::start(address, &state_dir, promise, 1, fences).expect("a lease")
     };
     let node = Node::new(
-        Start {
+        NodeStartup {
             clock: Clock::start(),
             incarnation: 1,
             connector: Default::default(),
         },
-        Arc::new(seat),
+        Arc::new(consensus),
         lease,
         Some((instance.clone(), fencer)),
         Default::default(),
@@ -294,10 +294,10 @@ fn start_node(
     (node, instance, running)
 }
 
-fn give_to_server(folder: &Path) {
+fn chown_to_postgres(path: &Path) {
     let user = nix::unistd::User::from_name("postgres").ok().flatten();
     if let (true, Some(user)) = (nix::unistd::geteuid().is_root(), user) {
-        nix::unistd::chown(folder, Some(user.uid), Some(user.gid)).expect("chown");
+        nix::unistd::chown(path, Some(user.uid), Some(user.gid)).expect("chown");
     }
 }
 

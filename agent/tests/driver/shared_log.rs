@@ -34,13 +34,13 @@ impl SharedLog {
 }
 
 /// One node's handle to the shared log.
-pub struct Seat {
+pub struct SharedLogHandle {
     pub node: NodeId,
     pub leader: NodeId,
     pub log: SharedLog,
 }
 
-impl Consensus for Seat {
+impl Consensus for SharedLogHandle {
     fn state(&self) -> Arc<ClusterState> {
         self.log.state()
     }
@@ -67,14 +67,14 @@ impl Consensus for Seat {
         Box::pin(std::future::ready(answer.map_err(ProposeError::Rejected)))
     }
     fn add_member(&self, _: RequestId, _: Member) -> BoxFuture<'_, Result<NodeId, ProposeError>> {
-        unimplemented_here()
+        unsupported()
     }
     fn remove_member(&self, _: RequestId, _: NodeId) -> BoxFuture<'_, Result<(), ProposeError>> {
-        unimplemented_here()
+        unsupported()
     }
 }
 
-fn unimplemented_here<T: Send + 'static>() -> BoxFuture<'static, Result<T, ProposeError>> {
+fn unsupported<T: Send + 'static>() -> BoxFuture<'static, Result<T, ProposeError>> {
     let detail = "a shared log has no members of its own".to_owned();
     Box::pin(std::future::ready(Err(ProposeError::Stopped { detail })))
 }

@@ -1,31 +1,31 @@
 //! Tests that no reply leaves the server after the last deadline if the agent freezes or dies.
 
-use crate::network::{Client, echo, from_now, gate, in_own_network, place, wait_until};
+use crate::network::{Client, echo, from_now, attach_test_filter, in_network_namespace, table_id, wait_until};
 use crate::renewer::Renewer;
-use crate::{assert_open, assert_shut, refusal};
+use crate::{assert_open, assert_closed, error_kind};
 use agent::lease::clock;
 use agent_core::time::ClockReading;
-use agent_fencing::kernel_lease::{Gate, GateState, KernelLeaseError};
+use agent_fencing::kernel_lease::{PacketFilter, PacketFilterState, KernelLeaseError};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 #[test]
-fn a_frozen_agent_s_server_stops_answering_before_the_lease_ends() {
-    in_own_network("a_frozen_agent_s_server", || {
+fn frozen_agent_blocks_replies_before_deadline() {
+    in_network_namespace("a_frozen_agent_s_server", || {
         let server = echo("127.0.0.1:0");
         let renewer = Renewer::start(server, 1_000, 50);
-        wait_until("an open gate", || Client::visit(server).is_ok());
+        wait_until("an open gate", || Client::ping(server).is_ok());
         let mut client = Client::connect(server).expect("open");
         for _ in 0..500 {
-            client.ask("busy").expect("renewed");
+            client.round_trip("busy").expect("renewed");
         }
         renewer.freeze();
         let frozen = clock::read();
         let deadline = renewer.last_deadline();
         let last = loop {
             let before = clock::read();
-            match client.ask("busy") {
+            match client.round_trip("busy") {
                 // The request was sent after `before`, so its reply is later too.
                 Ok(_) => assert!(
                     !before.any_reached(deadline),
@@ -44,11 +44,11 @@ fn a_frozen_agent_s_server_stops_answering_before_the_lease_ends() {
         );
         assert!(!last.any_reached(deadline));
         wait_until("the deadline", || clock::read().all_reached(deadline));
-        assert_shut(server);
+        assert_closed(server);
 
         renewer.thaw();
-        wait_until("the agent to see that its lease is over", || renewer.is_over());
-        assert_shut(server);
+        wait_until("the agent to see that its lease is over", || renewer.has_expired());
+        assert_closed(server);
     });
 }
 
@@ -56,8 +56,8 @@ fn a_frozen_agent_s_server_stops_answering_before_the_lease_ends() {
 /// inside a call. A naive implementation that sets a relative timer and opens immediately would admit clients again
 /// when it resumes.
 #[test]
-fn an_agent_that_wakes_up_in_the_middle_of_a_renewal_opens_nothing() {
-    in_own_network("an_agent_that_wakes_up", || {
+fn agent_resumed_mid_renewal_does_not_open_filter() {
+    in_network_namespace("an_agent_that_wakes_up", || {
         let server = echo("127.0.0.1:0");
         for round in 0..30_u64 {
             // Renew without a pause, so that the freeze nearly always interrupts a renewal.
@@ -68,22 +68,22 @@ fn an_agent_that_wakes_up_in_the_middle_of_a_renewal_opens_nothing() {
             let deadline = from_now(80);
             wait_until("the deadline", || clock::read().all_reached(deadline));
             renewer.thaw();
-            while !renewer.is_over() {
+            while !renewer.has_expired() {
                 assert_eq!(
-                    refusal(Client::visit(server)),
+                    error_kind(Client::ping(server)),
                     ErrorKind::ConnectionRefused,
                     "round {round}"
                 );
             }
             for _ in 0..20 {
-                assert_shut(server);
+                assert_closed(server);
             }
         }
     });
 }
 
 /// Returns a clock that stalls its caller for longer than the lease after reading number `at`.
-fn held_up_after(at: u32) -> Box<dyn Fn() -> ClockReading + Send> {
+fn clock_stalling_after(at: u32) -> Box<dyn Fn() -> ClockReading + Send> {
     let readings = AtomicU32::new(0);
     Box::new(move || {
         let now = clock::read();
@@ -95,69 +95,69 @@ fn held_up_after(at: u32) -> Box<dyn Fn() -> ClockReading + Send> {
 }
 
 #[test]
-fn a_renewal_that_is_held_up_before_its_timer_is_set_is_not_put_in_force() {
-    in_own_network("held_up_before_its_timer", || {
+fn renewal_stalled_before_timer_is_rejected() {
+    in_network_namespace("held_up_before_its_timer", || {
         let server = echo("127.0.0.1:0");
-        let mut gate = Gate::attach(place(server), held_up_after(0)).expect("a table");
-        gate.close().expect("shut");
-        assert_eq!(gate.open_until(from_now(300)), Err(KernelLeaseError::TooLate));
-        assert_eq!(gate.state(), GateState::Armed { in_force: false });
-        assert_shut(server);
+        let mut filter = PacketFilter::attach(table_id(server), clock_stalling_after(0)).expect("a table");
+        filter.close().expect("shut");
+        assert_eq!(filter.open_until(from_now(300)), Err(KernelLeaseError::TooLate));
+        assert_eq!(filter.state(), PacketFilterState::Armed { has_active_timer: false });
+        assert_closed(server);
     });
 }
 
 #[test]
-fn a_renewal_that_is_held_up_before_it_is_put_in_force_finds_its_timer_run_out() {
-    in_own_network("held_up_before_it_is_put_in_force", || {
+fn renewal_stalled_before_activation_has_expired() {
+    in_network_namespace("held_up_before_it_is_put_in_force", || {
         let server = echo("127.0.0.1:0");
-        let mut gate = Gate::attach(place(server), held_up_after(1)).expect("a table");
-        gate.close().expect("shut");
-        gate.open_until(from_now(300)).expect("it cannot know");
-        assert_shut(server);
+        let mut filter = PacketFilter::attach(table_id(server), clock_stalling_after(1)).expect("a table");
+        filter.close().expect("shut");
+        filter.open_until(from_now(300)).expect("it cannot know");
+        assert_closed(server);
         // The filter still works afterward.
-        gate.open_until(from_now(60_000)).expect("a new lease");
+        filter.open_until(from_now(60_000)).expect("a new lease");
         assert_open(server);
     });
 }
 
 #[test]
-fn a_new_agent_takes_an_open_gate_over_without_disturbing_a_client() {
-    in_own_network("a_new_agent_takes_over", || {
+fn new_agent_adopts_open_filter_without_disruption() {
+    in_network_namespace("a_new_agent_takes_over", || {
         let server = echo("127.0.0.1:0");
         let mut old = Renewer::start(server, 60_000, 50);
-        wait_until("an open gate", || Client::visit(server).is_ok());
+        wait_until("an open gate", || Client::ping(server).is_ok());
         let mut client = Client::connect(server).expect("open");
 
-        let taken = Gate::attach(place(server), Box::new(clock::read)).err();
+        let attach_error = PacketFilter::attach(table_id(server), Box::new(clock::read)).err();
 
-        old.end();
-        assert_eq!(client.ask("no agent").expect("the timer runs"), "no agent");
-        let mut new = gate(server);
-        assert_eq!(new.state(), GateState::Armed { in_force: true });
+        old.terminate();
+        assert_eq!(client.round_trip("no agent").expect("the timer runs"), "no agent");
+        let mut new = attach_test_filter(server);
+        assert_eq!(new.state(), PacketFilterState::Armed { has_active_timer: true });
         if new.is_protected() {
-            assert!(matches!(taken, Some(KernelLeaseError::Taken { .. })), "{taken:?}");
+            assert!(matches!(attach_error, Some(KernelLeaseError::OwnedByOther { .. })), "{attach_error:?}");
         }
         for _ in 0..5 {
             new.open_until(from_now(60_000)).expect("renewed");
-            assert_eq!(client.ask("a new agent").expect("undisturbed"), "a new agent");
+            assert_eq!(client.round_trip("a new agent").expect("undisturbed"), "a new agent");
         }
         new.close().expect("shut");
-        assert_eq!(refusal(client.ask("over")), ErrorKind::ConnectionReset);
+        assert_eq!(error_kind(client.round_trip("over")), ErrorKind::ConnectionReset);
     });
 }
 
 #[test]
-fn a_dead_agent_s_gate_shuts_and_stays_armed_for_the_next() {
-    in_own_network("a_dead_agent_s_gate", || {
+fn dead_agents_filter_closes_and_stays_armed() {
+    in_network_namespace("a_dead_agent_s_gate", || {
         let server = echo("127.0.0.1:0");
         let mut old = Renewer::start(server, 300, 20);
-        wait_until("an open gate", || Client::visit(server).is_ok());
-        old.end();
+        wait_until("an open gate", || Client::ping(server).is_ok());
+        old.terminate();
         let deadline = old.last_deadline();
         wait_until("the deadline", || clock::read().all_reached(deadline));
-        assert_shut(server);
-        let mut new = gate(server);
-        assert_shut(server);
+        assert_closed(server);
+        let mut new = attach_test_filter(server);
+        assert_closed(server);
         new.disarm().expect("the server was started as a standby");
         assert_open(server);
     });

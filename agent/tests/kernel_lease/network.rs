@@ -2,7 +2,7 @@
 
 use agent::lease::clock;
 use agent_core::time::ClockReading;
-use agent_fencing::kernel_lease::{Gate, Place};
+use agent_fencing::kernel_lease::{PacketFilter, TableId};
 use nix::sched::{CloneFlags, unshare};
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,11 +11,11 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Longer than any successful operation takes. It only limits how long a failing test hangs.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs a test on a thread with its own network namespace, which disappears with the thread. Skips the test if
 /// namespaces are not permitted.
-pub fn in_own_network(name: &str, test: impl FnOnce() + Send) {
+pub fn in_network_namespace(name: &str, test: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
@@ -40,12 +40,12 @@ pub fn from_now(milliseconds: u64) -> ClockReading {
 }
 
 /// Attaches the packet filter for a server at `address`.
-pub fn gate(address: SocketAddr) -> Gate {
-    Gate::attach(place(address), Box::new(clock::read)).expect("nf_tables in a namespace of its own")
+pub fn attach_test_filter(address: SocketAddr) -> PacketFilter {
+    PacketFilter::attach(table_id(address), Box::new(clock::read)).expect("nf_tables in a namespace of its own")
 }
 
-pub fn place(address: SocketAddr) -> Place {
-    Place::new(address, Path::new("/var/lib/pgctl"))
+pub fn table_id(address: SocketAddr) -> TableId {
+    TableId::new(address, Path::new("/var/lib/pgctl"))
 }
 
 /// Starts a server that echoes each line. It runs until the test process exits.
@@ -83,24 +83,24 @@ pub struct Client {
 
 impl Client {
     pub fn connect(address: SocketAddr) -> io::Result<Client> {
-        let stream = TcpStream::connect_timeout(&address, PATIENCE)?;
+        let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         Ok(Client {
             stream: BufReader::new(stream),
         })
     }
 
     /// Connects, sends one line and returns the reply.
-    pub fn visit(address: SocketAddr) -> io::Result<String> {
-        Client::connect(address)?.ask("hello")
+    pub fn ping(address: SocketAddr) -> io::Result<String> {
+        Client::connect(address)?.round_trip("hello")
     }
 
     pub fn send(&mut self, line: &str) -> io::Result<()> {
         self.stream.get_mut().write_all(format!("{line}\n").as_bytes())
     }
 
-    pub fn answer(&mut self) -> io::Result<String> {
+    pub fn read_line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         if self.stream.read_line(&mut line)? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -108,17 +108,17 @@ impl Client {
         Ok(line.trim_end().to_owned())
     }
 
-    pub fn ask(&mut self, line: &str) -> io::Result<String> {
+    pub fn round_trip(&mut self, line: &str) -> io::Result<String> {
         self.send(line)?;
-        self.answer()
+        self.read_line()
     }
 }
 
-/// Waits until `met` returns true.
-pub fn wait_until(what: &str, met: impl Fn() -> bool) {
-    let began = std::time::Instant::now();
-    while !met() {
-        assert!(began.elapsed() < PATIENCE, "waited in vain for {what}");
+/// Waits until `condition` returns true.
+pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let started = std::time::Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "waited in vain for {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }

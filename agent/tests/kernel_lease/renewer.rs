@@ -1,6 +1,6 @@
 //! Runs an agent's lease renewals in a separate process, which tests can freeze and kill.
 
-use crate::network::{from_now, gate};
+use crate::network::{from_now, attach_test_filter};
 use agent::lease::clock;
 use agent_core::time::ClockReading;
 use nix::sys::signal::{Signal, kill};
@@ -25,13 +25,13 @@ fn renewing_process() {
     let server: SocketAddr = variable(ADDRESS).parse().expect("an address");
     let lease: u64 = variable(LEASE).parse().expect("milliseconds");
     let pause = Duration::from_millis(variable(PAUSE).parse().expect("milliseconds"));
-    let mut gate = gate(server);
-    gate.close().expect("armed and shut");
+    let mut filter = attach_test_filter(server);
+    filter.close().expect("armed and shut");
     let mut out = std::io::stdout();
     let mut deadline = from_now(lease);
     loop {
         writeln!(out, "\nuntil {} {}", deadline.boot_ns, deadline.raw_ns).expect("the test listens");
-        let _ = gate.open_until(deadline);
+        let _ = filter.open_until(deadline);
         std::thread::sleep(pause);
         let next = from_now(lease);
         if clock::read().any_reached(deadline) {
@@ -46,13 +46,13 @@ fn renewing_process() {
 
 pub struct Renewer {
     process: Child,
-    heard: Arc<Mutex<Heard>>,
+    status: Arc<Mutex<RenewerStatus>>,
 }
 
 #[derive(Default, Clone, Copy)]
-struct Heard {
+struct RenewerStatus {
     until: Option<ClockReading>,
-    over: bool,
+    expired: bool,
 }
 
 impl Renewer {
@@ -66,51 +66,51 @@ impl Renewer {
             .stdout(Stdio::piped())
             .spawn()
             .expect("this test's program starts");
-        let heard = Arc::new(Mutex::new(Heard::default()));
+        let status = Arc::new(Mutex::new(RenewerStatus::default()));
         let output = BufReader::new(process.stdout.take().expect("piped"));
-        let noted = heard.clone();
+        let shared = status.clone();
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
-                let mut noted = noted.lock().expect("no panic");
+                let mut shared = shared.lock().expect("no panic");
                 match line.split(' ').collect::<Vec<_>>()[..] {
                     ["until", boot, raw] => {
-                        noted.until = Some(ClockReading {
+                        shared.until = Some(ClockReading {
                             boot_ns: boot.parse().expect("a number"),
                             raw_ns: raw.parse().expect("a number"),
                         });
                     }
-                    ["over"] => noted.over = true,
+                    ["over"] => shared.expired = true,
                     _ => {}
                 }
             }
         });
-        let renewer = Renewer { process, heard };
-        crate::network::wait_until("the first renewal", || renewer.heard().until.is_some());
+        let renewer = Renewer { process, status };
+        crate::network::wait_until("the first renewal", || renewer.status().until.is_some());
         renewer
     }
 
-    fn heard(&self) -> Heard {
-        *self.heard.lock().expect("no panic")
+    fn status(&self) -> RenewerStatus {
+        *self.status.lock().expect("no panic")
     }
 
     /// Returns the last deadline that the process may have requested. The process must be frozen or dead.
     pub fn last_deadline(&self) -> ClockReading {
         // Its last line may still be in the pipe.
         std::thread::sleep(Duration::from_millis(20));
-        self.heard().until.expect("it began")
+        self.status().until.expect("it began")
     }
 
     /// Returns whether the process has noticed that its lease expired.
-    pub fn is_over(&self) -> bool {
-        self.heard().over
+    pub fn has_expired(&self) -> bool {
+        self.status().expired
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped, which can take long on a busy machine.
     pub fn freeze(&self) {
         let process = Pid::from_raw(self.process.id() as i32);
         kill(process, Signal::SIGSTOP).expect("it runs");
-        let seen = waitpid(process, Some(WaitPidFlag::WUNTRACED));
-        assert_eq!(seen, Ok(WaitStatus::Stopped(process, Signal::SIGSTOP)));
+        let wait_status = waitpid(process, Some(WaitPidFlag::WUNTRACED));
+        assert_eq!(wait_status, Ok(WaitStatus::Stopped(process, Signal::SIGSTOP)));
     }
 
     pub fn thaw(&self) {
@@ -118,7 +118,7 @@ impl Renewer {
     }
 
     /// Kills the process with SIGKILL.
-    pub fn end(&mut self) {
+    pub fn terminate(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -126,6 +126,6 @@ impl Renewer {
 
 impl Drop for Renewer {
     fn drop(&mut self) {
-        self.end();
+        self.terminate();
     }
 }

@@ -1,9 +1,9 @@
 //! An administrator saves the firewall with `nft list ruleset`, and loads the file at boot or while the agent runs.
 
-use crate::network::{Client, echo, from_now, gate, in_own_network, place, wait_until};
-use crate::{assert_open, assert_shut};
+use crate::network::{Client, echo, from_now, attach_test_filter, in_network_namespace, table_id, wait_until};
+use crate::{assert_open, assert_closed};
 use agent::lease::clock;
-use agent_fencing::kernel_lease::{Gate, GateState, Place, Redirect, Redirects, remove_saved_copies};
+use agent_fencing::kernel_lease::{PacketFilter, PacketFilterState, TableId, Redirect, Redirects, remove_saved_copies};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -56,20 +56,20 @@ fn address(text: &str) -> SocketAddr {
 }
 
 fn redirect(state_dir: &str, from: SocketAddr, to: u16) {
-    let table = Redirects::of(Path::new(state_dir));
+    let table = Redirects::for_agent(Path::new(state_dir));
     table.set(&[Redirect { from, to }]).expect("redirected");
 }
 
 #[test]
 fn every_table_can_be_listed_and_loaded() {
-    in_own_network("every_table_can_be_listed", || {
+    in_network_namespace("every_table_can_be_listed", || {
         load(OWN_RULES);
         let mut gates = Vec::new();
         for listen in ["10.0.0.1:5432", "0.0.0.0:5432", "[fd00::1]:5432", "[::]:5432"] {
             redirect(listen, address(listen), 5433);
             for state in ["unarmed", "closed", "turn-a", "turn-b", "suspended", "expired"] {
-                let place = Place::new(address(listen), &Path::new(listen).join(state));
-                let mut gate = Gate::attach(place, Box::new(clock::read)).expect("a table");
+                let place = TableId::new(address(listen), &Path::new(listen).join(state));
+                let mut gate = PacketFilter::attach(place, Box::new(clock::read)).expect("a table");
                 let minute = || from_now(60_000);
                 match state {
                     "unarmed" => Ok(()),
@@ -88,7 +88,7 @@ fn every_table_can_be_listed_and_loaded() {
         });
         for options in ["", "--stateless", "--numeric", "--handle"] {
             let saved = run(&format!("nft {options} list ruleset"), "");
-            in_own_network("boot", || {
+            in_network_namespace("boot", || {
                 load(&saved);
                 assert!(has_table("mine"));
             });
@@ -99,7 +99,7 @@ fn every_table_can_be_listed_and_loaded() {
         let rules = || run(&format!("nft --stateless --terse list ruleset | {normalize}"), "");
         let original = rules();
         assert_eq!(original.matches("table inet pgctl_").count(), 28);
-        in_own_network("boot", || {
+        in_network_namespace("boot", || {
             load(&saved);
             assert_eq!(rules(), original);
         });
@@ -108,32 +108,32 @@ fn every_table_can_be_listed_and_loaded() {
 
 #[test]
 fn copies_loaded_at_boot_neither_block_nor_redirect() {
-    in_own_network("copies_loaded_at_boot", || {
+    in_network_namespace("copies_loaded_at_boot", || {
         let server = address("127.0.0.1:5432");
         load(OWN_RULES);
         // No agent uses these two names after the boot, as after a major upgrade.
         redirect("/var/lib/pgctl/18", server, 5433);
-        let former = Place::new(server, Path::new("/var/lib/former"));
+        let former = TableId::new(server, Path::new("/var/lib/former"));
         let mut gates = [
-            gate(server),
-            Gate::attach(former, Box::new(clock::read)).expect("a table"),
+            attach_test_filter(server),
+            PacketFilter::attach(former, Box::new(clock::read)).expect("a table"),
         ];
         for gate in &mut gates {
             gate.close().expect("closed");
         }
         let saved = saved_without_owner();
-        in_own_network("boot", || {
+        in_network_namespace("boot", || {
             load(&saved);
             echo("127.0.0.1:5432");
-            assert_shut(server);
+            assert_closed(server);
 
             remove_saved_copies().expect("a thread");
             assert_eq!(run("nft list tables", ""), "table inet mine\n");
-            let mut gate = gate(server);
-            assert_eq!(gate.state(), GateState::Unarmed);
+            let mut gate = attach_test_filter(server);
+            assert_eq!(gate.state(), PacketFilterState::Unarmed);
             assert_open(server);
             gate.close().expect("closed");
-            assert_shut(server);
+            assert_closed(server);
         });
     });
 }
@@ -141,15 +141,15 @@ fn copies_loaded_at_boot_neither_block_nor_redirect() {
 #[test]
 fn copies_loaded_later_are_removed_and_originals_stay() {
     for flush in ["flush ruleset\n", ""] {
-        in_own_network("copies_loaded_later", || {
+        in_network_namespace("copies_loaded_later", || {
             let (server, new_server) = (echo("127.0.0.1:5432"), echo("127.0.0.1:5433"));
             // Saved on a primary during an upgrade. The node is now a standby, and its ports are redirected elsewhere.
-            gate(server).close().expect("closed");
+            attach_test_filter(server).close().expect("closed");
             redirect("/var/lib/pgctl", server, 1);
             let saved = saved_without_owner();
-            gate(server).disarm().expect("disarmed");
+            attach_test_filter(server).disarm().expect("disarmed");
             if flush.is_empty() {
-                run(&format!("nft delete table inet {}", place(server).table()), "");
+                run(&format!("nft delete table inet {}", table_id(server).table()), "");
             }
             redirect("/var/lib/pgctl", address("127.0.0.1:5431"), 5433);
             remove_saved_copies().expect("a thread");
@@ -158,7 +158,7 @@ fn copies_loaded_later_are_removed_and_originals_stay() {
             load(&format!("{flush}{saved}"));
             // The originals of another agent, one of which has exited, and a table of a released agent.
             redirect("/other", address("127.0.0.1:6432"), new_server.port());
-            gate(address("127.0.0.1:7432")).close().expect("closed");
+            attach_test_filter(address("127.0.0.1:7432")).close().expect("closed");
             load("table inet pgctl_8432_00000000 { chain requests { counter comment \"released\"; }; }\n");
             let copy = "table inet pgctl_last { chain saved_copy_check { accept comment \"copy\"; }; }\n";
             load(copy);
@@ -175,11 +175,11 @@ fn the_documented_command_saves_rules_that_reload_while_the_agent_runs() {
     let manual = include_str!("../../../docs/fencing.md");
     let line = manual.lines().find(|line| line.contains("nft list ruleset |"));
     let (command, _) = line.and_then(|line| line.split_once(" > ")).expect("the command");
-    in_own_network("the_documented_command", || {
+    in_network_namespace("the_documented_command", || {
         let server = echo("127.0.0.1:5432");
         load(OWN_RULES);
         let expected = run("nft list ruleset", "");
-        let mut gate = gate(server);
+        let mut gate = attach_test_filter(server);
         gate.open_until(from_now(60_000)).expect("open");
         redirect("/var/lib/pgctl", address("127.0.0.1:5431"), 5432);
         let mut client = Client::connect(server).expect("accepted");
@@ -194,32 +194,32 @@ fn the_documented_command_saves_rules_that_reload_while_the_agent_runs() {
         }
         load(&saved);
         assert!(has_table("mine"));
-        assert_eq!(client.ask("reloaded").expect("still connected"), "reloaded");
+        assert_eq!(client.round_trip("reloaded").expect("still connected"), "reloaded");
     });
 }
 
 /// The table can be one of a released agent, whose rules nft 1.0.6 cannot load, or a copy from another node.
 #[test]
 fn an_agent_replaces_the_rules_of_the_table_that_it_takes_over() {
-    in_own_network("an_agent_replaces_the_rules", || {
+    in_network_namespace("an_agent_replaces_the_rules", || {
         let server = echo("127.0.0.1:5432");
         let rules = || run("nft --stateless --terse list ruleset", "");
-        let mut first = gate(server);
+        let mut first = attach_test_filter(server);
         let expected = rules();
         first.open_until(from_now(60_000)).expect("open");
         drop(first);
         let mut client = Client::connect(server).expect("accepted");
-        let table = place(server).table().to_owned();
+        let table = table_id(server).table().to_owned();
         load(&format!(
             "flush chain inet {table} input\nflush chain inet {table} saved_copy_check\n\
              add rule inet {table} input ip daddr 127.0.0.2 tcp dport 5432 jump requests\n"
         ));
 
-        let mut second = gate(server);
-        assert_eq!(second.state(), GateState::Armed { in_force: true });
+        let mut second = attach_test_filter(server);
+        assert_eq!(second.state(), PacketFilterState::Armed { has_active_timer: true });
         assert_eq!(rules(), expected);
-        assert_eq!(client.ask("kept").expect("still connected"), "kept");
+        assert_eq!(client.round_trip("kept").expect("still connected"), "kept");
         second.close().expect("closed");
-        assert_shut(server);
+        assert_closed(server);
     });
 }

@@ -1,12 +1,12 @@
 //! Tests a server's archive settings, and base backups while archiving fails.
 
-use crate::bench::{Node, PATIENCE, conf, on_each_version};
+use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
 use agent_ports::{ArchiveStream, BackupSource, WalCommands};
 use std::time::Duration;
 
 /// Returns WAL commands that always fail.
-fn in_vain() -> Option<WalCommands> {
+fn failing_wal_commands() -> Option<WalCommands> {
     Some(WalCommands {
         push: "false".to_owned(),
         follow: "false".to_owned(),
@@ -15,7 +15,7 @@ fn in_vain() -> Option<WalCommands> {
     })
 }
 
-async fn whole(mut stream: Box<dyn ArchiveStream>) -> Vec<u8> {
+async fn read_all(mut stream: Box<dyn ArchiveStream>) -> Vec<u8> {
     let mut archive = Vec::new();
     while let Some(piece) = stream.next().await.unwrap() {
         archive.extend(piece);
@@ -24,16 +24,16 @@ async fn whole(mut stream: Box<dyn ArchiveStream>) -> Vec<u8> {
 }
 
 #[test]
-fn a_copy_does_not_wait_for_an_archiver_that_never_succeeds() {
-    on_each_version(|bench| async move {
-        let mut config = bench.config("n1");
-        config.wal_commands = in_vain();
+fn base_backup_does_not_wait_for_failing_archiver() {
+    on_each_version(|fixture| async move {
+        let mut config = fixture.config("n1");
+        config.wal_commands = failing_wal_commands();
         let node = Node::open(config);
         node.pg.initdb().await.unwrap();
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         node.pg
-            .promote(agent_core::pg::TimelineId(2), PATIENCE)
+            .promote(agent_core::pg::TimelineId(2), TIMEOUT)
             .await
             .unwrap();
         node.pg.ensure_roles().await.unwrap();
@@ -45,44 +45,44 @@ fn a_copy_does_not_wait_for_an_archiver_that_never_succeeds() {
         }
         let streamed = BackupSource::stream(&node.pg, None).await.unwrap();
         // Servers before version 15 are copied with `pg_basebackup`.
-        let by_program = node.pg.copy_by_program(None, ()).unwrap();
-        for (way, stream) in [("streamed", streamed), ("by program", by_program)] {
-            let copied = tokio::time::timeout(PATIENCE, whole(stream)).await;
+        let by_program = node.pg.stream_with_pg_basebackup(None, ()).unwrap();
+        for (method, stream) in [("streamed", streamed), ("by program", by_program)] {
+            let copied = tokio::time::timeout(TIMEOUT, read_all(stream)).await;
             let archive = copied.expect("it waits for the archiver");
             // Without `backup_label`, a server would treat the copy as consistent and lose the changes after its
             // checkpoint.
             for name in ["backup_label", "backup_manifest", "global/pg_control"] {
-                let there = archive
+                let present = archive
                     .windows(name.len())
                     .any(|window| window == name.as_bytes());
-                assert!(there, "{way}: the copy has no {name}");
+                assert!(present, "{method}: the copy has no {name}");
             }
         }
-        let failed: u64 = node
+        let pending: u64 = node
             .value("SELECT count(*) FROM pg_ls_archive_statusdir()")
             .await
             .parse()
             .unwrap();
-        assert!(failed > 0, "nothing waited to be archived");
+        assert!(pending > 0, "nothing waited to be archived");
     });
 }
 
 #[test]
-fn what_runs_at_low_priority_is_the_first_to_go_when_memory_runs_out() {
-    on_each_version(|bench| async move {
-        let node = Node::open(bench.config("n1"));
-        let mut command = node.pg.at_low_priority("/bin/cat");
-        let said = command.arg("/proc/self/oom_score_adj").output().unwrap();
-        assert_eq!(String::from_utf8_lossy(&said.stdout).trim(), "1000", "{said:?}");
+fn low_priority_commands_are_oom_killed_first() {
+    on_each_version(|fixture| async move {
+        let node = Node::open(fixture.config("n1"));
+        let mut command = node.pg.low_priority_command("/bin/cat");
+        let output = command.arg("/proc/self/oom_score_adj").output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "1000", "{output:?}");
     });
 }
 
 #[test]
 fn a_promotion_wakes_an_idle_wal_summarizer() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let mut config = bench.config("n2");
-        config.wal_commands = in_vain();
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let mut config = fixture.config("n2");
+        config.wal_commands = failing_wal_commands();
         let summarizes = primary.pg.version_num() >= 170_000;
         if summarizes {
             config

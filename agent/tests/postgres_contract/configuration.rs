@@ -1,14 +1,14 @@
 //! Tests which settings take effect: the agent's, the operator's or those in the server's own files.
 
-use crate::bench::{Node, PATIENCE, conf, credentials, on_each_version};
+use crate::fixture::{Node, TIMEOUT, conf, credentials, on_each_version};
 use agent_core::pg::TimelineId;
 use agent_postgres::{Instance, PgError, ServerConf, StopMode};
 use std::os::unix::fs::PermissionsExt;
 
 #[test]
-fn ours_win_over_the_operators_and_it_is_told_which() {
-    on_each_version(|bench| async move {
-        let mut config = bench.config("n1");
+fn required_settings_override_and_are_reported() {
+    on_each_version(|fixture| async move {
+        let mut config = fixture.config("n1");
         for (name, value) in [
             ("wal_level", "minimal"),
             ("hot_standby", "off"),
@@ -31,7 +31,7 @@ fn ours_win_over_the_operators_and_it_is_told_which() {
         .unwrap();
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
         let show = async |name: &str| node.value(&format!("SHOW {name}")).await;
         assert_eq!(show("wal_level").await, "replica");
         assert_eq!(show("synchronous_commit").await, "on");
@@ -49,7 +49,7 @@ fn ours_win_over_the_operators_and_it_is_told_which() {
         assert_eq!(show("cluster_name").await, "contract");
         assert_eq!(show("wal_retrieve_retry_interval").await, "100ms");
 
-        let mut names: Vec<String> = node.pg.overridden().into_iter().map(|one| one.name).collect();
+        let mut names: Vec<String> = node.pg.overridden().into_iter().map(|entry| entry.name).collect();
         names.sort();
         let expected = [
             "hot_standby",
@@ -63,9 +63,9 @@ fn ours_win_over_the_operators_and_it_is_told_which() {
 }
 
 #[test]
-fn what_a_server_had_set_in_its_own_files_counts() {
-    on_each_version(|bench| async move {
-        let mut config = bench.config("n1");
+fn settings_in_server_files_are_respected() {
+    on_each_version(|fixture| async move {
+        let mut config = fixture.config("n1");
         config.parameters.remove("max_connections");
         let node = Node::open(config);
         node.pg.initdb().await.unwrap();
@@ -82,13 +82,13 @@ fn what_a_server_had_set_in_its_own_files_counts() {
             "postgresql.auto.conf",
             "max_connections = '250'\nmax_worker_processes = '11'\n",
         );
-        let restarted = async |conf: ServerConf, timeline| {
+        let start_and_promote = async |conf: ServerConf, timeline| {
             node.pg.start(&conf).await.unwrap();
             node.until_standby(|_| true).await;
-            node.pg.promote(TimelineId(timeline), PATIENCE).await.unwrap();
+            node.pg.promote(TimelineId(timeline), TIMEOUT).await.unwrap();
         };
         let show = async |name: &str| node.value(&format!("SHOW {name}")).await;
-        restarted(conf(None), 2).await;
+        start_and_promote(conf(None), 2).await;
         assert_eq!(show("wal_level").await, "logical");
         assert_eq!(show("max_replication_slots").await, "44");
         assert_eq!(show("max_connections").await, "250");
@@ -96,17 +96,17 @@ fn what_a_server_had_set_in_its_own_files_counts() {
 
         // A standby could not start with a lower limit. A primary that restarts without a failover can.
         append("postgresql.conf", "max_connections = 120\n");
-        node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-        node.pg.wait_exit(PATIENCE).await.unwrap();
-        restarted(conf(None), 3).await;
+        node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        node.pg.wait_exit(TIMEOUT).await.unwrap();
+        start_and_promote(conf(None), 3).await;
         assert_eq!(show("max_connections").await, "250");
-        node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-        node.pg.wait_exit(PATIENCE).await.unwrap();
+        node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        node.pg.wait_exit(TIMEOUT).await.unwrap();
         let lowering = ServerConf {
             lowers_limits: true,
             ..conf(None)
         };
-        restarted(lowering, 4).await;
+        start_and_promote(lowering, 4).await;
         assert_eq!(show("max_connections").await, "120");
         assert_eq!(show("max_worker_processes").await, "11");
     });
@@ -114,13 +114,13 @@ fn what_a_server_had_set_in_its_own_files_counts() {
 
 #[test]
 fn alter_system_cannot_take_the_synchronous_set_away() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
         let alter = primary
             .pg
             .run_sql("ALTER SYSTEM SET synchronous_standby_names = ''")
             .await;
-        if bench_major(&primary) >= 17 {
+        if major_version(&primary) >= 17 {
             assert!(alter.is_err(), "ALTER SYSTEM is allowed");
             return;
         }
@@ -138,9 +138,9 @@ fn alter_system_cannot_take_the_synchronous_set_away() {
 }
 
 #[test]
-fn a_standby_starts_with_what_its_primary_had() {
-    on_each_version(|bench| async move {
-        let mut config = bench.config("n1");
+fn standby_raises_limits_to_match_primary() {
+    on_each_version(|fixture| async move {
+        let mut config = fixture.config("n1");
         config
             .parameters
             .insert("max_connections".to_owned(), "77".to_owned());
@@ -151,24 +151,24 @@ fn a_standby_starts_with_what_its_primary_had() {
         primary.pg.initdb().await.unwrap();
         primary.pg.start(&conf(None)).await.unwrap();
         primary.until_standby(|_| true).await;
-        primary.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        primary.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
         primary.pg.ensure_roles().await.unwrap();
-        let standby = bench.standby_of(&primary, "n2").await;
+        let standby = fixture.standby_of(&primary, "n2").await;
         assert_eq!(standby.value("SHOW max_connections").await, "77");
         assert_eq!(standby.value("SHOW max_prepared_transactions").await, "5");
-        let told = standby.pg.overridden();
+        let overridden = standby.pg.overridden();
         assert!(
-            told.iter()
-                .any(|one| one.name == "max_connections" && one.user_value == "40"),
-            "{told:?}"
+            overridden.iter()
+                .any(|entry| entry.name == "max_connections" && entry.user_value == "40"),
+            "{overridden:?}"
         );
     });
 }
 
 #[test]
-fn the_operators_access_rules_stay_and_ours_come_first() {
-    on_each_version(|bench| async move {
-        let node = bench.node("n1");
+fn agent_hba_entries_precede_operator_entries() {
+    on_each_version(|fixture| async move {
+        let node = fixture.node("n1");
         node.pg.initdb().await.unwrap();
         let path = node.config.data_dir.join("pg_hba.conf");
         std::fs::write(
@@ -178,7 +178,7 @@ fn the_operators_access_rules_stay_and_ours_come_first() {
         .unwrap();
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
         assert_eq!(
             node.value("SELECT count(*) FROM pg_hba_file_rules WHERE error IS NOT NULL")
                 .await,
@@ -190,16 +190,16 @@ fn the_operators_access_rules_stay_and_ours_come_first() {
             "{content}"
         );
         node.pg.ensure_roles().await.unwrap();
-        let copy = bench.standby_of(&node, "n2").await;
+        let copy = fixture.standby_of(&node, "n2").await;
         copy.until_streaming().await;
     });
 }
 
 #[test]
 fn a_new_password_takes_effect() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.standby_of(&primary, "n2").await;
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
         let mut fresh = credentials();
         fresh.replication_password = "a new one".into();
         primary.pg.set_credentials(fresh.clone());
@@ -211,7 +211,7 @@ fn a_new_password_takes_effect() {
             .await
             .unwrap();
         primary
-            .until_primary(|view| view.standbys.iter().any(|one| one.application_name == "renamed"))
+            .until_primary(|view| view.standbys.iter().any(|entry| entry.application_name == "renamed"))
             .await;
         let log = std::fs::read_dir(primary.config.data_dir.with_file_name("data.log"))
             .unwrap()
@@ -227,9 +227,9 @@ fn a_new_password_takes_effect() {
 }
 
 #[test]
-fn a_superuser_is_never_given_our_password() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
+fn refuses_to_set_a_superusers_password() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
         primary
             .pg
             .run_sql("CREATE ROLE boss SUPERUSER LOGIN")
@@ -246,10 +246,10 @@ fn a_superuser_is_never_given_our_password() {
 }
 
 #[test]
-fn settings_that_cannot_work_are_refused_at_once() {
-    on_each_version(|bench| async move {
+fn rejects_invalid_instance_config() {
+    on_each_version(|fixture| async move {
         let open = |change: &dyn Fn(&mut agent_postgres::InstanceConfig)| {
-            let mut config = bench.config("n1");
+            let mut config = fixture.config("n1");
             change(&mut config);
             Instance::open(config, credentials())
                 .expect_err("it was taken")
@@ -279,9 +279,9 @@ fn settings_that_cannot_work_are_refused_at_once() {
 }
 
 #[test]
-fn a_setting_that_waits_for_a_restart_is_told() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn reports_settings_pending_restart() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         let mut config = node.config.clone();
         config
             .parameters
@@ -290,58 +290,58 @@ fn a_setting_that_waits_for_a_restart_is_told() {
         changed.pg.adopt().await.expect("the running server");
         assert!(changed.pg.reconfigure(&conf(None)).await.unwrap());
         changed
-            .until("waiting for a restart", |seen| {
-                seen.pending_restart == ["max_locks_per_transaction"]
+            .until("waiting for a restart", |observation| {
+                observation.pending_restart == ["max_locks_per_transaction"]
             })
             .await;
-        changed.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+        changed.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
     });
 }
 
 #[test]
-fn programs_that_were_replaced_wait_for_a_restart() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn replaced_binaries_are_pending_restart() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         // Simulate a package upgrade: the same directory with another `postgres` binary.
         let real = node.config.bin_dir.clone().expect("the bench says where");
-        let folder = tempfile::tempdir().expect("a folder");
-        std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        let program = folder.path().join("postgres");
-        let is_now = |version: &str| {
+        let dir = tempfile::tempdir().expect("a folder");
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+        let program = dir.path().join("postgres");
+        let install_version = |version: &str| {
             let real = real.join("postgres");
             let text = format!(
                 "#!/bin/sh\n[ \"$1\" = --version ] && echo 'postgres (PostgreSQL) {version}' && exit\nexec {} \"$@\"\n",
                 real.display()
             );
-            let next = folder.path().join("next");
+            let next = dir.path().join("next");
             std::fs::write(&next, text).unwrap();
             std::fs::set_permissions(&next, std::fs::Permissions::from_mode(0o755)).unwrap();
             std::fs::rename(&next, &program).unwrap();
         };
         for entry in std::fs::read_dir(&real).unwrap().flatten() {
             if entry.file_name() != "postgres" {
-                std::os::unix::fs::symlink(entry.path(), folder.path().join(entry.file_name())).unwrap();
+                std::os::unix::fs::symlink(entry.path(), dir.path().join(entry.file_name())).unwrap();
             }
         }
         let (major, minor) = (node.pg.version_num() / 10_000, node.pg.version_num() % 10_000);
-        is_now(&format!("{major}.{minor}"));
+        install_version(&format!("{major}.{minor}"));
         let mut config = node.config.clone();
-        config.bin_dir = Some(folder.path().to_owned());
+        config.bin_dir = Some(dir.path().to_owned());
         let agent = Node::open(config);
         agent.pg.adopt().await.expect("the running server");
         agent
-            .until("a look", |seen| seen.pending_restart.is_empty())
+            .until("a look", |observation| observation.pending_restart.is_empty())
             .await;
-        is_now(&format!("{major}.99"));
-        let waits = [format!("PostgreSQL {major}.99")];
+        install_version(&format!("{major}.99"));
+        let expected = [format!("PostgreSQL {major}.99")];
         agent
-            .until("waiting for a restart", |seen| seen.pending_restart == waits)
+            .until("waiting for a restart", |observation| observation.pending_restart == expected)
             .await;
-        agent.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+        agent.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
     });
 }
 
-fn bench_major(node: &Node) -> u32 {
+fn major_version(node: &Node) -> u32 {
     node.pg.version_num() / 10_000
 }
 
@@ -351,8 +351,8 @@ fn configuration_files_private_to_root_do_not_prevent_a_start() {
     if !test_support::require("root", is_root, "only root can change owners") {
         return;
     }
-    on_each_version(|bench| async move {
-        let node = bench.node("n1");
+    on_each_version(|fixture| async move {
+        let node = fixture.node("n1");
         node.pg.initdb().await.unwrap();
         for name in [
             "postgresql.conf",
@@ -366,6 +366,6 @@ fn configuration_files_private_to_root_do_not_prevent_a_start() {
         }
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
     });
 }

@@ -1,6 +1,6 @@
 //! Tests the handling of valid, empty and unusable data directories.
 
-use crate::bench::{Node, PATIENCE, conf, on_each_version, open_to_all};
+use crate::fixture::{Node, TIMEOUT, conf, on_each_version, make_world_readable};
 use agent_core::pg::{ControlState, Lsn, TimelineId};
 use agent_core::view::Server;
 use agent_postgres::{PgError, StopMode};
@@ -9,16 +9,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 #[test]
-fn our_reading_of_the_control_file_is_pg_controldatas() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn control_file_matches_pg_controldata() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         compare(&node);
-        let standby = bench.standby_of(&node, "n2").await;
+        let standby = fixture.standby_of(&node, "n2").await;
         standby.pg.run_sql("CHECKPOINT").await.unwrap();
-        for one in [&node, &standby] {
-            one.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-            one.pg.wait_exit(PATIENCE).await.unwrap();
-            compare(one);
+        for server in [&node, &standby] {
+            server.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+            server.pg.wait_exit(TIMEOUT).await.unwrap();
+            compare(server);
         }
     });
 }
@@ -65,18 +65,18 @@ fn compare(node: &Node) {
 }
 
 #[test]
-fn what_is_not_ours_is_refused_with_the_command_that_helps() {
-    on_each_version(|bench| async move {
-        let node = bench.node("n1");
+fn rejects_unusable_directories_with_hints() {
+    on_each_version(|fixture| async move {
+        let node = fixture.node("n1");
         let data = &node.config.data_dir;
-        let why = async || match node.pg.observe().await.server {
-            Server::Unusable { why } => why,
+        let unusable_reason = async || match node.pg.observe().await.server {
+            Server::Unusable { why: unusable_reason } => unusable_reason,
             other => panic!("it was taken for {other:?}"),
         };
         std::fs::create_dir(data).unwrap();
         assert_eq!(node.pg.observe().await.server, Server::NoData);
         std::fs::write(data.join("letters.txt"), "dear").unwrap();
-        assert!(why().await.contains("not a PostgreSQL data directory"));
+        assert!(unusable_reason().await.contains("not a PostgreSQL data directory"));
         let error = node.pg.initdb().await.unwrap_err();
         assert!(matches!(error, PgError::Unusable { .. }), "{error}");
         assert!(node.pg.base_backup(&node.upstream("x"), |_, _| {}).await.is_err());
@@ -86,41 +86,41 @@ fn what_is_not_ours_is_refused_with_the_command_that_helps() {
 
         let version = std::fs::read_to_string(data.join("PG_VERSION")).unwrap();
         std::fs::write(data.join("PG_VERSION"), "9\n").unwrap();
-        assert!(why().await.contains("PostgreSQL 9"));
+        assert!(unusable_reason().await.contains("PostgreSQL 9"));
         std::fs::write(data.join("PG_VERSION"), version).unwrap();
 
-        open_to_all(data);
-        assert!(why().await.contains("chmod 0700"));
+        make_world_readable(data);
+        assert!(unusable_reason().await.contains("chmod 0700"));
         std::fs::set_permissions(data, std::fs::Permissions::from_mode(0o700)).unwrap();
         let is_root = nix::unistd::Uid::effective().is_root();
         if test_support::require("root", is_root, "only root can change the owner of a file") {
             let owner = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(data).unwrap());
             std::os::unix::fs::chown(data, Some(0), None).unwrap();
-            assert!(why().await.contains("chown -R"));
+            assert!(unusable_reason().await.contains("chown -R"));
             std::os::unix::fs::chown(data, Some(owner), None).unwrap();
             let parent = data.parent().unwrap();
             std::fs::set_permissions(parent, std::fs::Permissions::from_mode(0o700)).unwrap();
-            assert!(why().await.contains("chmod o+x"));
-            open_to_all(parent);
+            assert!(unusable_reason().await.contains("chmod o+x"));
+            make_world_readable(parent);
         }
 
         let control = data.join("global/pg_control");
-        let sound = std::fs::read(&control).unwrap();
-        let mut damaged = sound.clone();
+        let original = std::fs::read(&control).unwrap();
+        let mut damaged = original.clone();
         damaged[40] ^= 1;
         std::fs::write(&control, damaged).unwrap();
-        assert!(why().await.contains("checksum"));
+        assert!(unusable_reason().await.contains("checksum"));
         assert!(node.pg.start(&conf(None)).await.is_err());
-        std::fs::write(&control, sound).unwrap();
+        std::fs::write(&control, original).unwrap();
         assert_eq!(node.pg.observe().await.server, Server::Down);
     });
 }
 
 #[test]
-fn an_interrupted_copy_or_initdb_leaves_nothing_in_the_way() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let node = bench.node("n2");
+fn interrupted_copy_does_not_block_a_retry() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let node = fixture.node("n2");
         let leftover = node.config.data_dir.with_file_name("data.pgctl-new");
         std::fs::create_dir(&leftover).unwrap();
         std::fs::write(leftover.join("PG_VERSION"), "15").unwrap();
@@ -134,31 +134,31 @@ fn an_interrupted_copy_or_initdb_leaves_nothing_in_the_way() {
                 .is_err()
         );
         assert_eq!(node.pg.observe().await.server, Server::NoData);
-        let mut wrong = crate::bench::credentials();
+        let mut wrong = crate::fixture::credentials();
         wrong.replication_password = "wrong".into();
         node.pg.set_credentials(wrong);
         let error = node.pg.base_backup(&from, |_, _| {}).await.unwrap_err();
         assert!(error.to_string().contains("password"), "{error}");
-        let seen = node.pg.observe().await;
-        assert_eq!(seen.server, Server::NoData);
-        assert!(seen.trouble.is_some());
-        node.pg.set_credentials(crate::bench::credentials());
+        let observation = node.pg.observe().await;
+        assert_eq!(observation.server, Server::NoData);
+        assert!(observation.trouble.is_some());
+        node.pg.set_credentials(crate::fixture::credentials());
         node.pg.base_backup(&from, |_, _| {}).await.unwrap();
         assert!(!leftover.exists());
-        let seen = node.pg.observe().await;
-        assert_eq!((seen.server, seen.trouble), (Server::Down, None));
+        let observation = node.pg.observe().await;
+        assert_eq!((observation.server, observation.trouble), (Server::Down, None));
     });
 }
 
 #[test]
-fn a_job_shows_while_it_is_at_work() {
-    on_each_version(|bench| async move {
-        let node = bench.node("n1");
+fn running_job_is_reported_and_exclusive() {
+    on_each_version(|fixture| async move {
+        let node = fixture.node("n1");
         let pg = node.pg.clone();
-        let making = tokio::spawn(async move { pg.initdb().await });
+        let initdb_task = tokio::spawn(async move { pg.initdb().await });
         node.until(
             "busy",
-            |seen| matches!(&seen.server, Server::Busy { job } if job == "initdb"),
+            |observation| matches!(&observation.server, Server::Busy { job } if job == "initdb"),
         )
         .await;
         assert!(matches!(node.pg.initdb().await, Err(PgError::Busy { .. })));
@@ -166,11 +166,11 @@ fn a_job_shows_while_it_is_at_work() {
             node.pg.start(&conf(None)).await,
             Err(PgError::Busy { .. } | PgError::Unusable { .. })
         ));
-        making.await.unwrap().unwrap();
+        initdb_task.await.unwrap().unwrap();
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         assert_eq!(
-            node.pg.promote(TimelineId(4), PATIENCE).await.unwrap().timeline,
+            node.pg.promote(TimelineId(4), TIMEOUT).await.unwrap().timeline,
             TimelineId(4)
         );
         assert!(matches!(

@@ -5,13 +5,13 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod archiving;
-mod behind_the_back;
-mod bench;
+mod external_changes;
+mod fixture;
 mod configuration;
 mod data_directories;
-mod ladder;
+mod streaming_diagnosis;
 mod processes;
-mod pulses;
+mod health_probes;
 mod receipts;
 mod rejoin;
 mod replication;

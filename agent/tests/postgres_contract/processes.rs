@@ -1,6 +1,6 @@
 //! Tests starting, stopping, adopting and killing a server.
 
-use crate::bench::{Node, PATIENCE, conf, on_each_version};
+use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
 use agent_core::pg::{ControlState, TimelineId};
 use agent_core::view::{PgObservation, Server};
@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 #[test]
-fn a_new_cluster_becomes_a_primary_that_takes_a_row() {
-    on_each_version(|bench| async move {
-        let node = bench.node("n1");
+fn new_cluster_is_promoted_and_commits() {
+    on_each_version(|fixture| async move {
+        let node = fixture.node("n1");
         assert_eq!(node.pg.observe().await.server, Server::NoData);
         let system_id = node.pg.initdb().await.unwrap();
         let control = node.pg.control_file().unwrap().unwrap();
@@ -28,10 +28,10 @@ fn a_new_cluster_becomes_a_primary_that_takes_a_row() {
         assert_eq!(standby.upstream, None);
         assert_eq!(standby.position.timeline, TimelineId(1));
 
-        let position = node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        let position = node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
         assert_eq!(position.timeline, TimelineId(2));
-        let lsn = node.pg.write_epoch_row(Epoch(7), PATIENCE).await.unwrap();
-        node.pg.write_epoch_row(Epoch(7), PATIENCE).await.unwrap();
+        let lsn = node.pg.write_epoch_row(Epoch(7), TIMEOUT).await.unwrap();
+        node.pg.write_epoch_row(Epoch(7), TIMEOUT).await.unwrap();
         assert!(lsn > position.lsn);
         assert_eq!(node.value("SELECT last_value FROM pgctl.epoch").await, "7");
         assert!(node.pg.current_wal_flush().await.unwrap() >= lsn);
@@ -50,34 +50,34 @@ fn a_new_cluster_becomes_a_primary_that_takes_a_row() {
 }
 
 #[test]
-fn a_fast_stop_tells_where_the_wal_ends() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn fast_stop_reports_end_of_wal() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         node.pg
             .run_sql("INSERT INTO public.t SELECT generate_series(1, 1000)")
             .await
             .unwrap();
         let before = node.pg.current_wal_flush().await.unwrap();
-        let stopped = node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+        let stopped = node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
         let end = stopped.clean_end.expect("a clean shutdown");
         assert_eq!(end.timeline, TimelineId(2));
         assert!(end.lsn > before, "{end} is not after {before}");
-        node.pg.wait_exit(PATIENCE).await.unwrap();
+        node.pg.wait_exit(TIMEOUT).await.unwrap();
         node.until_down().await;
         // After a restart, the server is at exactly that position.
         node.pg.start(&conf(None)).await.unwrap();
         let standby = node.until_standby(|_| true).await;
         assert_eq!(standby.position, end);
         assert_eq!(standby.replay, end.lsn);
-        let again = node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+        let again = node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
         assert_eq!(again.clean_end, None, "a standby's shutdown writes no checkpoint");
     });
 }
 
 #[test]
-fn a_stop_that_cannot_end_in_time_names_what_is_in_the_way() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn stop_timeout_names_blocking_process() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         let pid: i32 = node
             .value("SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
             .await
@@ -91,18 +91,18 @@ fn a_stop_that_cannot_end_in_time_names_what_is_in_the_way() {
             .unwrap_err();
         assert!(error.to_string().contains("checkpointer"), "{error}");
         signal(pid, "CONT");
-        node.pg.wait_exit(PATIENCE).await.unwrap();
+        node.pg.wait_exit(TIMEOUT).await.unwrap();
     });
 }
 
 #[test]
-fn the_death_of_the_postmaster_is_told_at_once() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn postmaster_death_is_reported_immediately() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         let mut postmaster = node.pg.postmaster();
         let pid = postmaster.borrow().expect("a server");
         signal(pid, "KILL");
-        tokio::time::timeout(PATIENCE, postmaster.wait_for(Option::is_none))
+        tokio::time::timeout(TIMEOUT, postmaster.wait_for(Option::is_none))
             .await
             .unwrap()
             .unwrap();
@@ -110,16 +110,16 @@ fn the_death_of_the_postmaster_is_told_at_once() {
             !Path::new(&format!("/proc/{pid}")).exists(),
             "the dead postmaster was not reaped"
         );
-        let seen = node.pg.observe().await;
-        assert_eq!((seen.server, seen.postmaster_pid), (Server::Down, None));
-        assert!(seen.trouble.is_some_and(|why| why.contains("SIGKILL")));
+        let observation = node.pg.observe().await;
+        assert_eq!((observation.server, observation.postmaster_pid), (Server::Down, None));
+        assert!(observation.trouble.is_some_and(|why| why.contains("SIGKILL")));
     });
 }
 
 #[test]
 fn nothing_commits_after_the_tree_was_killed() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         node.pg
             .run_sql("CREATE PROCEDURE public.busy() LANGUAGE plpgsql AS 'BEGIN FOR i IN 1..1000000000 LOOP INSERT INTO public.t VALUES (i); COMMIT; END LOOP; END'")
             .await
@@ -133,7 +133,7 @@ fn nothing_commits_after_the_tree_was_killed() {
         let mut postmaster = node.pg.postmaster();
         let pid = postmaster.borrow().expect("a server");
         signal(pid, "KILL");
-        tokio::time::timeout(PATIENCE, postmaster.wait_for(Option::is_none))
+        tokio::time::timeout(TIMEOUT, postmaster.wait_for(Option::is_none))
             .await
             .unwrap()
             .unwrap();
@@ -141,15 +141,15 @@ fn nothing_commits_after_the_tree_was_killed() {
         assert!(error.to_string().contains("CALL"), "{error}");
         let wal = |node: &Node| wal_digest(&node.config.data_dir);
         let orphaned = wal(&node);
-        let begun = Instant::now();
+        let started = Instant::now();
         while wal(&node) == orphaned {
             assert!(
-                begun.elapsed() < PATIENCE,
+                started.elapsed() < TIMEOUT,
                 "the orphan does not commit, so this test shows nothing"
             );
         }
         let killer = node.pg.killer();
-        let report = tokio::task::spawn_blocking(move || killer.kill(PATIENCE))
+        let report = tokio::task::spawn_blocking(move || killer.kill(TIMEOUT))
             .await
             .unwrap()
             .unwrap();
@@ -161,7 +161,7 @@ fn nothing_commits_after_the_tree_was_killed() {
         );
         for pid in report.killed {
             // The kernel may still be tearing the process down.
-            until_ended(pid);
+            wait_for_exit(pid);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(wal(&node), after, "WAL was written after the kill");
@@ -169,17 +169,17 @@ fn nothing_commits_after_the_tree_was_killed() {
 }
 
 #[test]
-fn a_running_tree_is_killed_whole_and_only_it() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
-        let other = bench.primary("n2", 2).await;
+fn kill_affects_only_the_servers_processes() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
+        let other = fixture.primary("n2", 2).await;
         let mut bystander = Command::new("sleep")
             .arg("1000")
             .current_dir("/")
             .spawn()
             .unwrap();
         let killer = node.pg.killer();
-        let report = tokio::task::spawn_blocking(move || killer.kill(PATIENCE))
+        let report = tokio::task::spawn_blocking(move || killer.kill(TIMEOUT))
             .await
             .unwrap()
             .unwrap();
@@ -189,8 +189,8 @@ fn a_running_tree_is_killed_whole_and_only_it() {
         assert!(bystander.try_wait().unwrap().is_none(), "a bystander was killed");
         bystander.kill().unwrap();
         bystander.wait().unwrap();
-        let nothing = node.pg.killer().kill(PATIENCE).unwrap();
-        assert!(nothing.killed.is_empty());
+        let second_kill = node.pg.killer().kill(TIMEOUT).unwrap();
+        assert!(second_kill.killed.is_empty());
         // The server starts again afterward.
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
@@ -198,9 +198,9 @@ fn a_running_tree_is_killed_whole_and_only_it() {
 }
 
 #[test]
-fn a_server_outlives_its_agent_and_is_found_again() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn restarted_agent_adopts_running_server() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         let pid = node.pg.postmaster().borrow().expect("a server");
         let config = node.config.clone();
         let second = Node::open(config.clone());
@@ -225,24 +225,24 @@ fn a_server_outlives_its_agent_and_is_found_again() {
             Err(PgError::StillRunning { .. })
         ));
         third.until_primary(|_| true).await;
-        let stopped = third.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+        let stopped = third.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
         assert!(stopped.clean_end.is_some());
-        for one in [&node, &second, &third] {
-            one.pg.wait_exit(PATIENCE).await.unwrap();
+        for agent in [&node, &second, &third] {
+            agent.pg.wait_exit(TIMEOUT).await.unwrap();
         }
     });
 }
 
 #[test]
-fn a_stale_or_foreign_pid_file_deceives_nobody() {
-    on_each_version(|bench| async move {
-        let node = bench.node("n1");
+fn ignores_stale_or_foreign_pid_file() {
+    on_each_version(|fixture| async move {
+        let node = fixture.node("n1");
         node.pg.initdb().await.unwrap();
-        let other = bench.primary("n2", 2).await;
+        let other = fixture.primary("n2", 2).await;
         let foreign = other.pg.postmaster().borrow().expect("a server");
         let mut zombie = Command::new("true").stdin(Stdio::null()).spawn().unwrap();
         let zombie_pid = i32::try_from(zombie.id()).unwrap();
-        until_zombie(zombie_pid);
+        wait_for_zombie(zombie_pid);
         let data = node.config.data_dir.display().to_string();
         let file = node.config.data_dir.join("postmaster.pid");
         for pid in [
@@ -264,8 +264,8 @@ fn a_stale_or_foreign_pid_file_deceives_nobody() {
                 .await
                 .unwrap_or_else(|error| panic!("with process {pid} in the file: {error}"));
             node.until_standby(|_| true).await;
-            node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-            node.pg.wait_exit(PATIENCE).await.unwrap();
+            node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+            node.pg.wait_exit(TIMEOUT).await.unwrap();
         }
         zombie.wait().unwrap();
     });
@@ -273,13 +273,13 @@ fn a_stale_or_foreign_pid_file_deceives_nobody() {
 
 #[test]
 fn a_hung_postmaster_is_noticed_though_old_sessions_work() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         node.until_primary(|_| true).await;
         let pid = node.pg.postmaster().borrow().expect("a server");
         signal(pid, "STOP");
-        node.until("unresponsive", |seen| {
-            matches!(seen.server, Server::Unresponsive { .. })
+        node.until("unresponsive", |observation| {
+            matches!(observation.server, Server::Unresponsive { .. })
         })
         .await;
         signal(pid, "CONT");
@@ -288,9 +288,9 @@ fn a_hung_postmaster_is_noticed_though_old_sessions_work() {
 }
 
 #[test]
-fn a_look_is_never_long_even_if_the_whole_server_hangs() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn observe_returns_while_server_hangs() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         node.until_primary(|_| true).await;
         let pids = server_pids(&node);
         for pid in pids {
@@ -301,14 +301,14 @@ fn a_look_is_never_long_even_if_the_whole_server_hangs() {
         for _ in 0..3 {
             // Allow twenty times the documented limit. This is no benchmark: without deadlines, the call would never
             // return.
-            let seen = tokio::time::timeout(Duration::from_secs(20), node.pg.observe())
+            let observation = tokio::time::timeout(Duration::from_secs(20), node.pg.observe())
                 .await
                 .expect("the observation returns");
-            assert!(matches!(seen.server, Server::Unresponsive { .. }), "{seen:?}");
-            assert!(seen.control.is_some());
+            assert!(matches!(observation.server, Server::Unresponsive { .. }), "{observation:?}");
+            assert!(observation.control.is_some());
         }
         let killer = node.pg.killer();
-        tokio::task::spawn_blocking(move || killer.kill(PATIENCE))
+        tokio::task::spawn_blocking(move || killer.kill(TIMEOUT))
             .await
             .unwrap()
             .unwrap();
@@ -317,9 +317,9 @@ fn a_look_is_never_long_even_if_the_whole_server_hangs() {
 }
 
 #[test]
-fn a_server_that_cannot_start_says_why() {
-    on_each_version(|bench| async move {
-        let mut config = bench.config("n1");
+fn failed_start_reports_the_reason() {
+    on_each_version(|fixture| async move {
+        let mut config = fixture.config("n1");
         // The server's settings check does not load libraries, so this fails only at startup.
         config.parameters.insert(
             "shared_preload_libraries".to_owned(),
@@ -329,11 +329,11 @@ fn a_server_that_cannot_start_says_why() {
         node.pg.initdb().await.unwrap();
         // The server may exit before or after `start` returns.
         let _ = node.pg.start(&conf(None)).await;
-        let fits = |seen: &PgObservation| {
-            let why = seen.trouble.as_deref().unwrap_or_default();
-            seen.server == Server::Down && why.contains("no_such_library")
+        let condition = |observation: &PgObservation| {
+            let why = observation.trouble.as_deref().unwrap_or_default();
+            observation.server == Server::Down && why.contains("no_such_library")
         };
-        node.until("the server is down, and it is told why", fits).await;
+        node.until("the server is down, and it is told why", condition).await;
     });
 }
 
@@ -368,25 +368,25 @@ fn server_pids(node: &Node) -> Vec<i32> {
     pids
 }
 
-fn until_ended(pid: i32) {
-    let begun = Instant::now();
+fn wait_for_exit(pid: i32) {
+    let started = Instant::now();
     loop {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         if stat.is_empty() || stat.contains(") Z ") {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "process {pid} is still there: {stat}");
+        assert!(started.elapsed() < TIMEOUT, "process {pid} is still there: {stat}");
         std::thread::yield_now();
     }
 }
 
-fn until_zombie(pid: i32) {
-    let begun = Instant::now();
+fn wait_for_zombie(pid: i32) {
+    let started = Instant::now();
     while !std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .unwrap_or_default()
         .contains(") Z ")
     {
-        assert!(begun.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
         std::thread::yield_now();
     }
 }
@@ -398,10 +398,10 @@ fn signal(pid: i32, name: &str) {
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
-fn a_client_that_connects_during_the_shutdown_and_sends_nothing_does_not_block_it() {
+fn idle_connection_does_not_block_shutdown() {
     use nix::sys::signal::{Signal, kill};
-    on_each_version(|bench| async move {
-        let mut config = bench.config("n1");
+    on_each_version(|fixture| async move {
+        let mut config = fixture.config("n1");
         config
             .parameters
             .insert("authentication_timeout".to_owned(), "600".to_owned());
@@ -409,7 +409,7 @@ fn a_client_that_connects_during_the_shutdown_and_sends_nothing_does_not_block_i
         node.pg.initdb().await.unwrap();
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
         let checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
         let checkpointer = nix::unistd::Pid::from_raw(node.value(checkpointer).await.parse().unwrap());
         kill(checkpointer, Signal::SIGSTOP).unwrap();
@@ -422,6 +422,6 @@ fn a_client_that_connects_during_the_shutdown_and_sends_nothing_does_not_block_i
         next.host("127.0.0.1").port(node.config.port).user("postgres");
         assert!(next.connect(tokio_postgres::NoTls).await.is_err());
         kill(checkpointer, Signal::SIGCONT).unwrap();
-        node.pg.wait_exit(PATIENCE).await.unwrap();
+        node.pg.wait_exit(TIMEOUT).await.unwrap();
     });
 }

@@ -1,6 +1,6 @@
 //! Tests when a server counts as certainly stopped. That requires a recorded identity, not just a data directory path.
 
-use crate::bench::{Node, PATIENCE};
+use crate::fixture::{Node, TIMEOUT};
 use agent_core::view::Server;
 use agent_postgres::{KillFailed, StopMode, TreeKiller};
 use std::path::Path;
@@ -11,22 +11,22 @@ fn alive(pid: i32) -> bool {
 }
 
 async fn fence(killer: TreeKiller) -> Result<usize, KillFailed> {
-    tokio::task::spawn_blocking(move || killer.fence(PATIENCE))
+    tokio::task::spawn_blocking(move || killer.fence(TIMEOUT))
         .await
         .expect("it does not panic")
         .map(|report| report.killed.len())
 }
 
-fn rename(from: &Path, ending: &str) -> std::path::PathBuf {
-    let to = from.with_extension(ending);
+fn rename(from: &Path, extension: &str) -> std::path::PathBuf {
+    let to = from.with_extension(extension);
     std::fs::rename(from, &to).unwrap();
     to
 }
 
 #[test]
-fn a_server_whose_data_directory_was_renamed_is_found_by_the_next_agent() {
-    crate::bench::on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn finds_server_after_data_directory_is_renamed() {
+    crate::fixture::on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         let pid = node.pg.postmaster().borrow().expect("a server");
         let data_dir = &node.config.data_dir;
         let moved = rename(data_dir, "moved");
@@ -36,8 +36,8 @@ fn a_server_whose_data_directory_was_renamed_is_found_by_the_next_agent() {
         std::fs::create_dir(data_dir).unwrap();
         assert_eq!(next.pg.adopt().await, None);
         let config = &node.config;
-        let guard = TreeKiller::of("no group", "of it", data_dir, &config.state_dir);
-        assert!(guard.look_up() >= 5, "the guard does not see it");
+        let guard = TreeKiller::for_server("no group", "of it", data_dir, &config.state_dir);
+        assert!(guard.refresh_and_count() >= 5, "the guard does not see it");
         assert!(alive(pid));
         assert!(fence(guard).await.unwrap() >= 5);
         assert!(!alive(pid));
@@ -48,90 +48,90 @@ fn a_server_whose_data_directory_was_renamed_is_found_by_the_next_agent() {
 }
 
 #[test]
-fn nobody_vouches_for_a_server_that_he_does_not_know() {
-    crate::bench::on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+fn no_receipt_without_server_identity() {
+    crate::fixture::on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         let identity = node.config.state_dir.join("server-identity.json");
         // Simulate an older agent, which recorded no identity.
         std::fs::remove_file(&identity).unwrap();
         let moved = rename(&node.config.data_dir, "moved");
-        let stranger = Node::open(node.config.clone());
+        let new_agent = Node::open(node.config.clone());
         let config = &node.config;
         // The control group would reveal the server, so search as on a host without one.
-        let killer = TreeKiller::of("no group", "of it", &config.data_dir, &config.state_dir);
+        let killer = TreeKiller::for_server("no group", "of it", &config.data_dir, &config.state_dir);
         let refused = fence(killer).await.unwrap_err();
         assert!(matches!(refused, KillFailed::Unidentified), "{refused}");
         assert_eq!(node.value("SELECT 1").await, "1");
         std::fs::rename(moved, &config.data_dir).unwrap();
         // Once the server is found at its configured path, its identity is recorded again.
-        assert!(stranger.pg.adopt().await.is_some());
+        assert!(new_agent.pg.adopt().await.is_some());
         assert!(identity.exists());
-        assert!(fence(stranger.pg.killer()).await.is_ok());
+        assert!(fence(new_agent.pg.killer()).await.is_ok());
     });
 }
 
 #[test]
-fn a_backend_that_outlives_a_shutdown_is_no_part_of_it() {
-    crate::bench::on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
-        let kept = node.pg.clone();
-        let session = tokio::spawn(async move { kept.run_sql("SELECT pg_sleep(1000)").await });
+fn backend_surviving_shutdown_must_be_killed() {
+    crate::fixture::on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
+        let client = node.pg.clone();
+        let session = tokio::spawn(async move { client.run_sql("SELECT pg_sleep(1000)").await });
         let asleep =
             "SELECT coalesce(max(pid), 0) FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1000)'";
-        let begun = Instant::now();
+        let started = Instant::now();
         let stuck = loop {
             let pid: i32 = node.value(asleep).await.parse().unwrap();
             if pid != 0 {
                 break pid;
             }
-            assert!(begun.elapsed() < PATIENCE, "no session sleeps");
+            assert!(started.elapsed() < TIMEOUT, "no session sleeps");
         };
         let signal = |pid: i32, signal| nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
         signal(stuck, nix::sys::signal::Signal::SIGSTOP).unwrap();
         let postmaster = node.pg.postmaster().borrow().expect("a server");
         let stopping = node.pg.clone();
-        let stopping = tokio::spawn(async move { stopping.stop(StopMode::Fast, PATIENCE).await });
+        let stopping = tokio::spawn(async move { stopping.stop(StopMode::Fast, TIMEOUT).await });
         tokio::time::sleep(Duration::from_millis(100)).await;
         signal(postmaster, nix::sys::signal::Signal::SIGKILL).unwrap();
         let stopped = stopping.await.unwrap().unwrap();
         assert_eq!(stopped.clean_end, None);
         assert!(alive(stuck));
-        assert!(!node.pg.killer().only_finishes(), "a session is left");
+        assert!(!node.pg.killer().is_only_finishing(), "a session is left");
         fence(node.pg.killer()).await.unwrap();
         assert!(!alive(stuck));
-        assert!(node.pg.killer().only_finishes());
+        assert!(node.pg.killer().is_only_finishing());
         assert!(session.await.unwrap().is_err());
     });
 }
 
 #[test]
-fn what_a_clean_shutdown_leaves_may_finish() {
-    crate::bench::on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.standby_of(&primary, "n2").await;
-        assert!(!primary.pg.killer().only_finishes(), "it serves its clients");
-        let stopped = primary.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
+fn processes_may_finish_after_clean_shutdown() {
+    crate::fixture::on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
+        assert!(!primary.pg.killer().is_only_finishing(), "it serves its clients");
+        let stopped = primary.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
         assert!(stopped.clean_end.is_some());
         // A client that connects now is rejected by a short-lived process, so poll.
-        let begun = Instant::now();
-        while !primary.pg.killer().only_finishes() {
-            assert!(begun.elapsed() < PATIENCE, "somebody is served");
+        let started = Instant::now();
+        while !primary.pg.killer().is_only_finishing() {
+            assert!(started.elapsed() < TIMEOUT, "somebody is served");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        primary.pg.wait_exit(PATIENCE).await.unwrap();
+        primary.pg.wait_exit(TIMEOUT).await.unwrap();
         drop(standby);
     });
 }
 
 #[test]
 fn a_server_in_a_directory_with_a_reused_inode_is_not_killed() {
-    crate::bench::on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
+    crate::fixture::on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
         let pid = node.pg.postmaster().borrow().expect("a server");
         // Which inode a file system reuses cannot be controlled. So record a dead server of another node whose deleted
         // directory had this inode.
         let file = std::fs::read(node.config.state_dir.join("server-identity.json")).unwrap();
-        let agent_ports::sealed::Sealed::Whole(text) = agent_ports::sealed::open(&file) else {
+        let agent_ports::checksummed::Checksummed::Valid(text) = agent_ports::checksummed::decode(&file) else {
             panic!("the identity file is damaged");
         };
         let mut record: serde_json::Value = serde_json::from_str(text).unwrap();
@@ -140,10 +140,10 @@ fn a_server_in_a_directory_with_a_reused_inode_is_not_killed() {
         server["group"] = serde_json::Value::Null;
         server["folder"]["birth"] = serde_json::json!({ "secs": 1, "nanos": 0 });
         let other = tempfile::tempdir().unwrap();
-        let sealed = agent_ports::sealed::seal(&record.to_string());
+        let sealed = agent_ports::checksummed::encode(&record.to_string());
         std::fs::write(other.path().join("server-identity.json"), sealed).unwrap();
 
-        let guard = TreeKiller::of("other", "n1", &other.path().join("deleted"), other.path());
+        let guard = TreeKiller::for_server("other", "n1", &other.path().join("deleted"), other.path());
         assert_eq!(fence(guard).await.unwrap(), 0);
         assert!(alive(pid));
     });

@@ -1,6 +1,6 @@
 //! Tests how an old primary rejoins through a rewind, and when it cannot.
 
-use crate::bench::{Node, PATIENCE, conf, on_each_version};
+use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
 use agent_core::view::Server;
 use agent_postgres::{Instance, PgError, StopMode};
@@ -10,16 +10,16 @@ async fn diverge(old: &Node, new: &Node) {
     old.pg.run_sql("INSERT INTO public.t VALUES (1)").await.unwrap();
     let shared = old.pg.current_wal_flush().await.unwrap();
     new.until_standby(|view| view.replay >= shared).await;
-    new.pg.cut_upstream(&conf(None)).await.unwrap();
+    new.pg.disconnect_upstream(&conf(None)).await.unwrap();
     old.pg
         .run_sql("INSERT INTO public.t SELECT generate_series(100, 2000)")
         .await
         .unwrap();
-    new.pg.promote(TimelineId(5), PATIENCE).await.unwrap();
+    new.pg.promote(TimelineId(5), TIMEOUT).await.unwrap();
     new.pg.run_sql("INSERT INTO public.t VALUES (2)").await.unwrap();
 }
 
-async fn comes_back(old: &Node, new: &Node) {
+async fn assert_rewinds_and_streams(old: &Node, new: &Node) {
     let report = old.pg.rewind(&new.upstream("n1")).await.unwrap();
     assert!(report.rewound);
     assert_eq!(report.fork.timeline, TimelineId(2));
@@ -57,7 +57,7 @@ async fn comes_back(old: &Node, new: &Node) {
     assert_eq!(old.value("SHOW port").await, old.config.port.to_string());
 }
 
-fn mark_as_own(node: &Node) {
+fn write_node_specific_files(node: &Node) {
     let key = node.config.data_dir.join("server.key");
     std::fs::write(key, &node.config.node_name).unwrap();
     let path = node.config.data_dir.join("postgresql.conf");
@@ -74,23 +74,23 @@ fn mark_as_own(node: &Node) {
 
 #[test]
 fn a_killed_primary_with_extra_wal_is_rewound_and_streams() {
-    on_each_version(|bench| async move {
-        let old = bench.primary("n1", 2).await;
-        let new = bench.standby_of(&old, "n2").await;
-        mark_as_own(&old);
+    on_each_version(|fixture| async move {
+        let old = fixture.primary("n1", 2).await;
+        let new = fixture.standby_of(&old, "n2").await;
+        write_node_specific_files(&old);
         diverge(&old, &new).await;
-        old.pg.killer().kill(PATIENCE).unwrap();
+        old.pg.killer().kill(TIMEOUT).unwrap();
         old.until_down().await;
-        comes_back(&old, &new).await;
+        assert_rewinds_and_streams(&old, &new).await;
     });
 }
 
 #[test]
 fn a_cleanly_stopped_primary_with_extra_wal_is_rewound_and_streams() {
-    on_each_version(|bench| async move {
-        let old = bench.primary("n1", 2).await;
-        let new = bench.standby_of(&old, "n2").await;
-        mark_as_own(&old);
+    on_each_version(|fixture| async move {
+        let old = fixture.primary("n1", 2).await;
+        let new = fixture.standby_of(&old, "n2").await;
+        write_node_specific_files(&old);
         diverge(&old, &new).await;
         let running = old.pg.rewind(&new.upstream("n1")).await.unwrap_err();
         assert!(
@@ -100,27 +100,27 @@ fn a_cleanly_stopped_primary_with_extra_wal_is_rewound_and_streams() {
             ),
             "{running}"
         );
-        old.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-        old.pg.wait_exit(PATIENCE).await.unwrap();
-        comes_back(&old, &new).await;
+        old.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        old.pg.wait_exit(TIMEOUT).await.unwrap();
+        assert_rewinds_and_streams(&old, &new).await;
     });
 }
 
 #[test]
 fn a_primary_without_extra_wal_needs_no_rewind() {
-    on_each_version(|bench| async move {
-        let old = bench.primary("n1", 2).await;
-        let new = bench.standby_of(&old, "n2").await;
+    on_each_version(|fixture| async move {
+        let old = fixture.primary("n1", 2).await;
+        let new = fixture.standby_of(&old, "n2").await;
         let end = old
             .pg
-            .stop(StopMode::Fast, PATIENCE)
+            .stop(StopMode::Fast, TIMEOUT)
             .await
             .unwrap()
             .clean_end
             .expect("a clean shutdown");
         new.until_standby(|view| view.position.lsn >= end.lsn).await;
-        old.pg.wait_exit(PATIENCE).await.unwrap();
-        new.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
+        old.pg.wait_exit(TIMEOUT).await.unwrap();
+        new.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
         let report = old.pg.rewind(&new.upstream("n1")).await.unwrap();
         assert!(!report.rewound && report.diverged_wal.is_none(), "{report:?}");
         assert_eq!(report.fork, end, "the fork is not where the old primary ended");
@@ -130,25 +130,25 @@ fn a_primary_without_extra_wal_needs_no_rewind() {
 }
 
 #[test]
-fn a_rewind_is_refused_where_it_cannot_work() {
-    on_each_version(|bench| async move {
-        let old = bench.primary("n1", 2).await;
-        let stranger = bench.primary("n2", 2).await;
-        old.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-        old.pg.wait_exit(PATIENCE).await.unwrap();
-        let error = old.pg.rewind(&stranger.upstream("n1")).await.unwrap_err();
+fn rewind_rejects_invalid_sources() {
+    on_each_version(|fixture| async move {
+        let old = fixture.primary("n1", 2).await;
+        let other_cluster = fixture.primary("n2", 2).await;
+        old.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        old.pg.wait_exit(TIMEOUT).await.unwrap();
+        let error = old.pg.rewind(&other_cluster.upstream("n1")).await.unwrap_err();
         assert!(error.to_string().contains("database cluster"), "{error}");
 
-        let mut nobody = stranger.upstream("n1");
-        nobody.port = 1;
-        let error = old.pg.rewind(&nobody).await.unwrap_err();
+        let mut unreachable = other_cluster.upstream("n1");
+        unreachable.port = 1;
+        let error = old.pg.rewind(&unreachable).await.unwrap_err();
         assert!(matches!(error, PgError::Connect { .. }), "{error}");
         assert!(old.pg.observe().await.trouble.is_some());
 
-        let mut wrong = crate::bench::credentials();
+        let mut wrong = crate::fixture::credentials();
         wrong.rewind_password = "wrong".into();
-        let imposter = Instance::open(old.config.clone(), wrong).unwrap();
-        let error = imposter.rewind(&stranger.upstream("n1")).await.unwrap_err();
+        let wrong_password = Instance::open(old.config.clone(), wrong).unwrap();
+        let error = wrong_password.rewind(&other_cluster.upstream("n1")).await.unwrap_err();
         assert!(error.to_string().contains("password"), "{error}");
         // The data directory is unchanged.
         assert_eq!(old.pg.observe().await.server, Server::Down);
@@ -158,11 +158,11 @@ fn a_rewind_is_refused_where_it_cannot_work() {
 }
 
 #[test]
-fn a_half_changed_data_directory_is_never_started() {
-    on_each_version(|bench| async move {
-        let node = bench.primary("n1", 2).await;
-        node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-        node.pg.wait_exit(PATIENCE).await.unwrap();
+fn partially_rewound_directory_is_never_started() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
+        node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        node.pg.wait_exit(TIMEOUT).await.unwrap();
         std::fs::write(node.config.state_dir.join("rewind.unfinished"), "data\n").unwrap();
         assert_eq!(node.pg.observe().await.server, Server::Down);
         assert!(node.pg.half_rewound());
@@ -183,15 +183,15 @@ fn a_half_changed_data_directory_is_never_started() {
 }
 
 #[test]
-fn node_files_survive_an_interrupted_reinit_that_deletes_the_old_data() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.standby_of(&primary, "n2").await;
+fn node_files_survive_interrupted_reinit() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
         let source = primary.upstream("n2");
-        mark_as_own(&standby);
+        write_node_specific_files(&standby);
         standby.pg.check_space_for_copy().unwrap();
-        standby.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-        standby.pg.wait_exit(PATIENCE).await.unwrap();
+        standby.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        standby.pg.wait_exit(TIMEOUT).await.unwrap();
 
         // A slot without a connected standby is no evidence of a second copy.
         let create = "SELECT pg_create_physical_replication_slot('idle', true)";

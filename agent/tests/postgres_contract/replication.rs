@@ -1,6 +1,6 @@
 //! Tests standbys: copying, streaming, disconnecting, promotion, slots and the synchronous set.
 
-use crate::bench::{Node, PATIENCE, conf, on_each_version};
+use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
 use agent_core::pg::{Lsn, TimelineId};
 use agent_postgres::{PgError, ServerConf};
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-fn with_set(names: &str) -> ServerConf {
+fn with_sync_names(names: &str) -> ServerConf {
     ServerConf {
         synchronous_standby_names: names.to_owned(),
         ..conf(None)
@@ -17,18 +17,18 @@ fn with_set(names: &str) -> ServerConf {
 
 #[test]
 fn a_copy_streams_from_its_source() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.node("n2");
-        let told = Arc::new(Mutex::new(Vec::new()));
-        let teller = Arc::clone(&told);
-        let progress = move |done, total| teller.lock().unwrap().push((done, total));
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.node("n2");
+        let updates = Arc::new(Mutex::new(Vec::new()));
+        let recorder = Arc::clone(&updates);
+        let progress = move |done, total| recorder.lock().unwrap().push((done, total));
         standby
             .pg
             .base_backup(&primary.upstream("copy"), progress)
             .await
             .unwrap();
-        let (done, total) = *told.lock().unwrap().last().expect("no progress was told");
+        let (done, total) = *updates.lock().unwrap().last().expect("no progress was told");
         assert!(
             done > 1 << 20 && total.is_some_and(|total| total >= 1 << 20),
             "{done} of {total:?}"
@@ -68,17 +68,17 @@ fn a_copy_streams_from_its_source() {
 }
 
 #[test]
-fn a_standby_that_was_cut_off_acknowledges_nothing_more() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.standby_of(&primary, "n2_e1").await;
-        assert!(primary.pg.reconfigure(&with_set("ANY 1 (n2_e1)")).await.unwrap());
-        assert!(!primary.pg.reconfigure(&with_set("ANY 1 (n2_e1)")).await.unwrap());
-        primary.pg.write_epoch_row(Epoch(1), PATIENCE).await.unwrap();
+fn disconnected_standby_acknowledges_nothing() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2_e1").await;
+        assert!(primary.pg.reconfigure(&with_sync_names("ANY 1 (n2_e1)")).await.unwrap());
+        assert!(!primary.pg.reconfigure(&with_sync_names("ANY 1 (n2_e1)")).await.unwrap());
+        primary.pg.write_epoch_row(Epoch(1), TIMEOUT).await.unwrap();
         let flushed = primary.pg.current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.position.lsn >= flushed).await;
 
-        let cut = standby.pg.cut_upstream(&conf(None)).await.unwrap();
+        let cut = standby.pg.disconnect_upstream(&conf(None)).await.unwrap();
         assert!(cut.lsn >= flushed, "{cut} is before {flushed}");
         assert_eq!(cut.timeline, TimelineId(2));
         let error = primary
@@ -92,14 +92,14 @@ fn a_standby_that_was_cut_off_acknowledges_nothing_more() {
         assert!(
             standby
                 .pg
-                .cut_upstream(&conf(Some(primary.upstream("x"))))
+                .disconnect_upstream(&conf(Some(primary.upstream("x"))))
                 .await
                 .is_err()
         );
 
         // A canceled wait is not an acknowledgment either, although the server reports success.
         let pg = primary.pg.clone();
-        let waiting = tokio::spawn(async move { pg.write_epoch_row(Epoch(3), PATIENCE).await });
+        let waiting = tokio::spawn(async move { pg.write_epoch_row(Epoch(3), TIMEOUT).await });
         let cancel = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query = 'COMMIT'";
         while !waiting.is_finished() {
             primary.pg.run_sql(cancel).await.unwrap();
@@ -112,9 +112,9 @@ fn a_standby_that_was_cut_off_acknowledges_nothing_more() {
 
 #[test]
 fn a_paused_replay_does_not_keep_the_receiver_alive() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.standby_of(&primary, "n2").await;
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
         standby.pg.run_sql("SELECT pg_wal_replay_pause()").await.unwrap();
         primary
             .pg
@@ -126,29 +126,29 @@ fn a_paused_replay_does_not_keep_the_receiver_alive() {
             .until_standby(|view| view.position.lsn >= flushed && view.replay_paused)
             .await;
         assert!(view.replay < view.position.lsn);
-        let cut = standby.pg.cut_upstream(&conf(None)).await.unwrap();
+        let cut = standby.pg.disconnect_upstream(&conf(None)).await.unwrap();
         assert!(cut.lsn >= flushed);
     });
 }
 
 #[test]
 fn a_promotion_takes_the_timeline_that_was_reserved() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let first = bench.standby_of(&primary, "n2").await;
-        let second = bench.standby_of(&primary, "n3").await;
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let first = fixture.standby_of(&primary, "n2").await;
+        let second = fixture.standby_of(&primary, "n3").await;
         let end = primary.pg.current_wal_flush().await.unwrap();
         second.until_standby(|view| view.position.lsn >= end).await;
         first.until_standby(|view| view.position.lsn >= end).await;
-        let error = first.pg.promote(TimelineId(2), PATIENCE).await.unwrap_err();
+        let error = first.pg.promote(TimelineId(2), TIMEOUT).await.unwrap_err();
         assert!(matches!(error, PgError::Timeline { .. }), "{error}");
         first.until_standby(|_| true).await;
 
-        primary.pg.killer().kill(PATIENCE).unwrap();
-        let position = first.pg.promote(TimelineId(6), PATIENCE).await.unwrap();
+        primary.pg.killer().kill(TIMEOUT).unwrap();
+        let position = first.pg.promote(TimelineId(6), TIMEOUT).await.unwrap();
         assert_eq!(position.timeline, TimelineId(6));
         assert_eq!(
-            first.pg.promote(TimelineId(6), PATIENCE).await.unwrap().timeline,
+            first.pg.promote(TimelineId(6), TIMEOUT).await.unwrap().timeline,
             TimelineId(6)
         );
         let view = first.until_primary(|_| true).await;
@@ -168,19 +168,19 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
         let view = second.until_standby(|view| view.replay >= end).await;
         assert_eq!(view.position.timeline, TimelineId(6));
         // A new copy also follows, and can be promoted in turn.
-        let third = bench.standby_of(&first, "n4").await;
+        let third = fixture.standby_of(&first, "n4").await;
         assert_eq!(
-            third.pg.promote(TimelineId(9), PATIENCE).await.unwrap().timeline,
+            third.pg.promote(TimelineId(9), TIMEOUT).await.unwrap().timeline,
             TimelineId(9)
         );
     });
 }
 
 #[test]
-fn a_standby_alone_knows_where_its_wal_ends() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.standby_of(&primary, "n2").await;
+fn standby_without_upstream_reports_end_of_wal() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
         primary
             .pg
             .run_sql("INSERT INTO public.t SELECT generate_series(1, 200000)")
@@ -191,7 +191,7 @@ fn a_standby_alone_knows_where_its_wal_ends() {
             .until_standby(|view| view.position.lsn >= end)
             .await
             .position;
-        standby.pg.killer().kill(PATIENCE).unwrap();
+        standby.pg.killer().kill(TIMEOUT).unwrap();
         standby.pg.start(&conf(None)).await.unwrap();
         // The first observation must already report the final position.
         let view = standby.until_standby(|_| true).await;
@@ -200,10 +200,10 @@ fn a_standby_alone_knows_where_its_wal_ends() {
 }
 
 #[test]
-fn slots_are_made_moved_and_dropped_and_foreign_ones_left_alone() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.standby_of(&primary, "n2").await;
+fn manages_own_slots_and_ignores_others() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
         standby
             .pg
             .run_sql("SELECT pg_create_physical_replication_slot('somebody_else')")
@@ -255,9 +255,9 @@ fn slots_are_made_moved_and_dropped_and_foreign_ones_left_alone() {
 }
 
 #[test]
-fn a_lost_slot_is_made_anew() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
+fn lost_slot_is_recreated() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
         let wanted = [("pgctl_a".to_owned(), None)].into();
         primary.pg.ensure_slots(&wanted).await.unwrap();
         let small = ServerConf {
@@ -285,12 +285,12 @@ fn a_lost_slot_is_made_anew() {
 }
 
 #[test]
-fn a_change_of_the_synchronous_set_does_not_wait_for_a_hung_standby() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let first = bench.standby_of(&primary, "a").await;
-        let second = bench.standby_of(&primary, "b").await;
-        primary.pg.reconfigure(&with_set("ANY 2 (a, b)")).await.unwrap();
+fn sync_change_does_not_wait_for_hung_standby() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let first = fixture.standby_of(&primary, "a").await;
+        let second = fixture.standby_of(&primary, "b").await;
+        primary.pg.reconfigure(&with_sync_names("ANY 2 (a, b)")).await.unwrap();
         primary
             .until_primary(|view| {
                 view.standbys
@@ -307,8 +307,8 @@ fn a_change_of_the_synchronous_set_does_not_wait_for_a_hung_standby() {
             .unwrap();
         let receiver = nix::unistd::Pid::from_raw(receiver);
         nix::sys::signal::kill(receiver, nix::sys::signal::Signal::SIGSTOP).unwrap();
-        primary.pg.reconfigure(&with_set("ANY 1 (a)")).await.unwrap();
-        primary.pg.write_epoch_row(Epoch(1), PATIENCE).await.unwrap();
+        primary.pg.reconfigure(&with_sync_names("ANY 1 (a)")).await.unwrap();
+        primary.pg.write_epoch_row(Epoch(1), TIMEOUT).await.unwrap();
         nix::sys::signal::kill(receiver, nix::sys::signal::Signal::SIGCONT).unwrap();
         let in_set = |name: &str, state: &str, view: &agent_core::view::PrimaryView| {
             view.standbys
@@ -324,9 +324,9 @@ fn a_change_of_the_synchronous_set_does_not_wait_for_a_hung_standby() {
 
 #[test]
 fn a_standby_tries_its_other_upstreams() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let (standby, stopped) = (bench.node("n2"), bench.node("n3"));
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let (standby, stopped) = (fixture.node("n2"), fixture.node("n3"));
         let running = primary.upstream("copy");
         standby.pg.base_backup(&running, |_, _| {}).await.unwrap();
         let any = ServerConf {

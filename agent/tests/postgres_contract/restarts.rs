@@ -1,21 +1,21 @@
 //! Tests the preparation of a standby's data directory before its server starts.
 
-use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
+use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
 use agent_postgres::{ServerConf, StopMode};
 
 async fn stop(node: &Node) {
-    node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-    node.pg.wait_exit(PATIENCE).await.unwrap();
+    node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+    node.pg.wait_exit(TIMEOUT).await.unwrap();
 }
 
 #[test]
-fn a_standby_that_was_cut_off_while_switching_timelines_starts_alone() {
-    on_each_version(|bench| async move {
-        let first = bench.primary("n1", 2).await;
+fn standby_starts_after_interrupted_timeline_switch() {
+    on_each_version(|fixture| async move {
+        let first = fixture.primary("n1", 2).await;
         let (second, third) = (
-            bench.standby_of(&first, "n2").await,
-            bench.standby_of(&first, "n3").await,
+            fixture.standby_of(&first, "n2").await,
+            fixture.standby_of(&first, "n3").await,
         );
         first.pg.run_sql("INSERT INTO public.t VALUES (1)").await.unwrap();
         let end = first.pg.current_wal_flush().await.unwrap();
@@ -24,8 +24,8 @@ fn a_standby_that_was_cut_off_while_switching_timelines_starts_alone() {
         }
         third.pg.run_sql("CHECKPOINT").await.unwrap();
         stop(&third).await;
-        second.pg.cut_upstream(&conf(None)).await.unwrap();
-        second.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
+        second.pg.disconnect_upstream(&conf(None)).await.unwrap();
+        second.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
 
         // Create the files that the WAL receiver writes just before the new timeline's first data arrives.
         let (user, group) = third.pg.server_account();
@@ -41,31 +41,31 @@ fn a_standby_that_was_cut_off_while_switching_timelines_starts_alone() {
     });
 }
 
-fn decoding(bench: &Bench, name: &str, wal_level: &str) -> Node {
-    let mut config = bench.config(name);
+fn node_with_wal_level(fixture: &Fixture, name: &str, wal_level: &str) -> Node {
+    let mut config = fixture.config(name);
     config
         .parameters
         .insert("wal_level".to_owned(), wal_level.to_owned());
     Node::open(config)
 }
 
-async fn decoding_primary(bench: &Bench) -> Node {
-    stop(&bench.primary("n1", 2).await).await;
-    let primary = decoding(bench, "n1", "logical");
+async fn logical_primary(fixture: &Fixture) -> Node {
+    stop(&fixture.primary("n1", 2).await).await;
+    let primary = node_with_wal_level(fixture, "n1", "logical");
     primary.pg.start(&conf(None)).await.unwrap();
     primary.until_standby(|_| true).await;
-    primary.pg.promote(TimelineId(3), PATIENCE).await.unwrap();
+    primary.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
     primary
 }
 
 #[test]
-fn a_new_copy_starts_with_the_logical_slots_if_its_settings_allow_them() {
+fn new_copy_gets_logical_slots_if_supported() {
     const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
-    on_each_version(|bench| async move {
-        let primary = decoding_primary(&bench).await;
+    on_each_version(|fixture| async move {
+        let primary = logical_primary(&fixture).await;
         let standbys = [
-            (decoding(&bench, "n2", "logical"), "1"),
-            (decoding(&bench, "n3", "replica"), "0"),
+            (node_with_wal_level(&fixture, "n2", "logical"), "1"),
+            (node_with_wal_level(&fixture, "n3", "replica"), "0"),
         ];
         for (node, _) in &standbys {
             node.pg
@@ -90,9 +90,9 @@ fn a_new_copy_starts_with_the_logical_slots_if_its_settings_allow_them() {
 #[test]
 fn a_promotion_drops_a_slot_copy_that_is_ahead_of_its_wal() {
     const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
-    on_each_version(|bench| async move {
-        let primary = decoding_primary(&bench).await;
-        let node = decoding(&bench, "n2", "logical");
+    on_each_version(|fixture| async move {
+        let primary = logical_primary(&fixture).await;
+        let node = node_with_wal_level(&fixture, "n2", "logical");
         node.pg
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await
@@ -113,8 +113,8 @@ fn a_promotion_drops_a_slot_copy_that_is_ahead_of_its_wal() {
         node.pg.start(&stalled).await.unwrap();
         node.until_standby(|_| true).await;
         assert_eq!(node.value(SLOTS).await, "1");
-        node.pg.cut_upstream(&conf(None)).await.unwrap();
-        let fork = node.pg.promote(TimelineId(5), PATIENCE).await.unwrap();
+        node.pg.disconnect_upstream(&conf(None)).await.unwrap();
+        let fork = node.pg.promote(TimelineId(5), TIMEOUT).await.unwrap();
         node.pg.leave_wal_gap(fork.lsn).await.unwrap();
         assert_eq!(node.value(SLOTS).await, "0");
     });

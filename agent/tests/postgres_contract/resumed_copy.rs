@@ -1,6 +1,6 @@
 //! Tests resuming an interrupted copy of a running server.
 
-use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
+use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
 use agent_postgres::StopMode;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -17,8 +17,8 @@ async fn run(node: &Node, statements: &[&str]) {
 }
 
 /// A primary with one table in a tablespace at the returned location.
-async fn source(bench: &Bench) -> (Node, PathBuf) {
-    let node = bench.primary("n1", 2).await;
+async fn source(fixture: &Fixture) -> (Node, PathBuf) {
+    let node = fixture.primary("n1", 2).await;
     let location = node.config.data_dir.with_file_name("fast");
     std::fs::create_dir(&location).unwrap();
     let (user, group) = node.pg.server_account();
@@ -34,11 +34,11 @@ async fn source(bench: &Bench) -> (Node, PathBuf) {
     (node, location)
 }
 
-fn mapped(bench: &Bench, name: &str, locations: &[&Path]) -> Node {
-    let mut config = bench.config(name);
-    let own = config.data_dir.with_file_name("fast");
+fn node_with_tablespace_map(fixture: &Fixture, name: &str, locations: &[&Path]) -> Node {
+    let mut config = fixture.config(name);
+    let target = config.data_dir.with_file_name("fast");
     for location in locations {
-        config.tablespace_map.insert(location.to_path_buf(), own.clone());
+        config.tablespace_map.insert(location.to_path_buf(), target.clone());
     }
     Node::open(config)
 }
@@ -99,8 +99,8 @@ async fn assert_follows(node: &Node, primary: &Node) {
     // The copy has the WAL that it needs.
     node.pg.start(&conf(None)).await.unwrap();
     node.until_standby(|_| true).await;
-    node.pg.stop(StopMode::Fast, PATIENCE).await.unwrap();
-    node.pg.wait_exit(PATIENCE).await.unwrap();
+    node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+    node.pg.wait_exit(TIMEOUT).await.unwrap();
     node.pg
         .start(&conf(Some(primary.upstream("resumed"))))
         .await
@@ -114,13 +114,13 @@ async fn assert_follows(node: &Node, primary: &Node) {
 
 #[test]
 fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
-    on_each_version(|bench| async move {
-        let (primary, location) = source(&bench).await;
+    on_each_version(|fixture| async move {
+        let (primary, location) = source(&fixture).await;
         let (kept, dropped) = (
             path_of(&primary, "kept").await,
             path_of(&primary, "dropped").await,
         );
-        let node = mapped(&bench, "n2", &[&location]);
+        let node = node_with_tablespace_map(&fixture, "n2", &[&location]);
         let file = interrupt_copy(&node, &primary, &kept).await;
         // Simulate damage from a power loss, and a file that is too long.
         let partial = std::fs::OpenOptions::new().write(true).open(&file).unwrap();
@@ -150,11 +150,11 @@ fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
 
 #[test]
 fn a_copy_resumes_from_a_standby_after_a_failover() {
-    on_each_version(|bench| async move {
-        let (first, location) = source(&bench).await;
+    on_each_version(|fixture| async move {
+        let (first, location) = source(&fixture).await;
         let mut standbys = Vec::new();
         for name in ["n2", "n3"] {
-            let node = mapped(&bench, name, &[&location]);
+            let node = node_with_tablespace_map(&fixture, name, &[&location]);
             node.pg
                 .base_backup(&first.upstream("copy"), |_, _| {})
                 .await
@@ -162,8 +162,8 @@ fn a_copy_resumes_from_a_standby_after_a_failover() {
             standbys.push(node);
         }
         let (second, third) = (&standbys[0], &standbys[1]);
-        let node = mapped(
-            &bench,
+        let node = node_with_tablespace_map(
+            &fixture,
             "n4",
             &[&location, &third.config.data_dir.with_file_name("fast")],
         );
@@ -173,8 +173,8 @@ fn a_copy_resumes_from_a_standby_after_a_failover() {
         second.pg.start(&conf(Some(first.upstream("n2")))).await.unwrap();
         let end = first.pg.current_wal_flush().await.unwrap();
         second.until_standby(|view| view.replay >= end).await;
-        second.pg.cut_upstream(&conf(None)).await.unwrap();
-        second.pg.promote(TimelineId(5), PATIENCE).await.unwrap();
+        second.pg.disconnect_upstream(&conf(None)).await.unwrap();
+        second.pg.promote(TimelineId(5), TIMEOUT).await.unwrap();
         third.pg.start(&conf(Some(second.upstream("n3")))).await.unwrap();
         third.until_streaming().await;
 
@@ -186,10 +186,10 @@ fn a_copy_resumes_from_a_standby_after_a_failover() {
 
 #[test]
 fn a_resumed_copy_reports_a_damaged_page_once() {
-    on_each_version(|bench| async move {
-        let (primary, location) = source(&bench).await;
+    on_each_version(|fixture| async move {
+        let (primary, location) = source(&fixture).await;
         let kept = path_of(&primary, "kept").await;
-        let node = mapped(&bench, "n2", &[&location]);
+        let node = node_with_tablespace_map(&fixture, "n2", &[&location]);
         interrupt_copy(&node, &primary, &kept).await;
         let original = std::fs::OpenOptions::new()
             .write(true)
@@ -212,12 +212,12 @@ fn a_resumed_copy_reports_a_damaged_page_once() {
 }
 
 #[test]
-fn a_new_copy_takes_equal_data_from_the_directory_that_was_set_aside() {
-    on_each_version(|bench| async move {
-        let (primary, location) = source(&bench).await;
+fn new_copy_reuses_data_from_old_directory() {
+    on_each_version(|fixture| async move {
+        let (primary, location) = source(&fixture).await;
         let large = "CREATE TABLE public.large WITH (fillfactor = 10) TABLESPACE fast AS SELECT generate_series(1, 150000) id";
         run(&primary, &[large, "VACUUM FREEZE public.large"]).await;
-        let node = mapped(&bench, "n2", &[&location]);
+        let node = node_with_tablespace_map(&fixture, "n2", &[&location]);
         node.pg
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await

@@ -1,6 +1,6 @@
 //! Applications and other tools see stock PostgreSQL, apart from the differences that the manual lists.
 
-use crate::bench::{Bench, Node, PATIENCE, conf, on_each_version};
+use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -19,8 +19,8 @@ fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn settings(bench: &Bench, node: &Node) -> BTreeMap<String, String> {
-    let mut psql = node.pg.program_command(&bench.bin_dir.join("psql"));
+fn settings(fixture: &Fixture, node: &Node) -> BTreeMap<String, String> {
+    let mut psql = node.pg.program_command(&fixture.bin_dir.join("psql"));
     psql.arg("-h").arg(&node.config.socket_dir);
     psql.arg(format!("--port={}", node.config.port));
     run(psql.args(["-U", "postgres", "-AtXc", SETTINGS]))
@@ -31,27 +31,27 @@ fn settings(bench: &Bench, node: &Node) -> BTreeMap<String, String> {
 }
 
 /// The settings of a server that only `initdb` and `pg_ctl` have touched.
-fn plain_settings(bench: &Bench) -> BTreeMap<String, String> {
-    let mut node = bench.node("plain");
-    let home = node.config.data_dir.parent().unwrap().to_owned();
-    std::fs::set_permissions(&home, std::fs::Permissions::from_mode(0o777)).unwrap();
-    node.config.socket_dir = home.clone();
+fn plain_settings(fixture: &Fixture) -> BTreeMap<String, String> {
+    let mut node = fixture.node("plain");
+    let node_dir = node.config.data_dir.parent().unwrap().to_owned();
+    std::fs::set_permissions(&node_dir, std::fs::Permissions::from_mode(0o777)).unwrap();
+    node.config.socket_dir = node_dir.clone();
     let program = |name: &str| {
-        let mut command = node.pg.program_command(&bench.bin_dir.join(name));
+        let mut command = node.pg.program_command(&fixture.bin_dir.join(name));
         command.arg("-D").arg(&node.config.data_dir);
         command
     };
     run(program("initdb").args(["-N", "-Atrust", "-Upostgres", "--locale=C.UTF-8"]));
     let mut start = program("pg_ctl");
-    start.arg("-l").arg(home.join("log"));
+    start.arg("-l").arg(node_dir.join("log"));
     start
         .arg("-o")
-        .arg(format!("-p {} -k {}", node.config.port, home.display()));
+        .arg(format!("-p {} -k {}", node.config.port, node_dir.display()));
     for (name, value) in &node.config.parameters {
         start.arg("-o").arg(format!("-c {name}={value}"));
     }
     run(start.arg("start"));
-    let found = settings(bench, &node);
+    let found = settings(fixture, &node);
     run(program("pg_ctl").args(["-m", "immediate", "stop"]));
     found
 }
@@ -65,11 +65,11 @@ fn has_documented_reason(name: &str) -> bool {
 
 #[test]
 fn the_manual_explains_every_difference_from_a_plain_server() {
-    on_each_version(|bench| async move {
-        let plain = plain_settings(&bench);
-        let primary = bench.primary("n1", 2).await;
-        let standby = bench.standby_of(&primary, "n2").await;
-        let (primary, standby) = (settings(&bench, &primary), settings(&bench, &standby));
+    on_each_version(|fixture| async move {
+        let plain = plain_settings(&fixture);
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
+        let (primary, standby) = (settings(&fixture, &primary), settings(&fixture, &standby));
         let unexplained: Vec<_> = primary
             .iter()
             .chain(&standby)
@@ -85,15 +85,15 @@ fn the_manual_explains_every_difference_from_a_plain_server() {
 
 #[test]
 fn a_silent_member_is_disconnected_although_the_server_has_no_timeout() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
         let mut unlimited = conf(None);
         unlimited
             .settings
             .parameters
             .insert("wal_sender_timeout".to_owned(), "0".to_owned());
         primary.pg.reconfigure(&unlimited).await.unwrap();
-        let standby = bench.standby_of(&primary, "n2").await;
+        let standby = fixture.standby_of(&primary, "n2").await;
         assert_eq!(primary.value("SHOW wal_sender_timeout").await, "0");
         primary.until_primary(|view| view.standbys.len() == 1).await;
         let receiver = standby.value("SELECT pid FROM pg_stat_wal_receiver").await;
@@ -104,8 +104,8 @@ fn a_silent_member_is_disconnected_although_the_server_has_no_timeout() {
 
 #[test]
 fn commands_of_the_server_inherit_the_environment_file() {
-    on_each_version(|bench| async move {
-        let mut config = bench.config("n1");
+    on_each_version(|fixture| async move {
+        let mut config = fixture.config("n1");
         let file = config.state_dir.join("archive.env");
         std::fs::write(&file, "WALG_KEY='a b'\n").unwrap();
         config.environment_file = Some(file);
@@ -113,7 +113,7 @@ fn commands_of_the_server_inherit_the_environment_file() {
         node.pg.initdb().await.unwrap();
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
         let copy = "CREATE TABLE public.seen (v text); COPY public.seen FROM PROGRAM 'printenv WALG_KEY'";
         node.pg.run_sql(copy).await.unwrap();
         assert_eq!(node.value("SELECT v FROM public.seen").await, "a b");

@@ -1,20 +1,20 @@
 //! Tests archiving and removing WAL while the server is stopped, and foreign timelines in an archive.
 
-use crate::bench::{Node, PATIENCE, conf, on_each_version};
+use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::{Lsn, TimelineId};
 use agent_postgres::{Backlog, StopMode};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 
 async fn stop(node: &Node) {
-    node.pg.stop(StopMode::Immediate, PATIENCE).await.unwrap();
-    node.pg.wait_exit(PATIENCE).await.unwrap();
+    node.pg.stop(StopMode::Immediate, TIMEOUT).await.unwrap();
+    node.pg.wait_exit(TIMEOUT).await.unwrap();
 }
 
 #[test]
-fn a_stopped_servers_wal_is_removed_only_when_archived_and_unneeded() {
-    on_each_version(|bench| async move {
-        let mut config = bench.config("n1");
+fn removes_only_archived_and_unneeded_wal() {
+    on_each_version(|fixture| async move {
+        let mut config = fixture.config("n1");
         let archive = config.data_dir.with_file_name("archive");
         let command = format!("test -f %p && touch {}/%f", archive.display());
         config
@@ -25,7 +25,7 @@ fn a_stopped_servers_wal_is_removed_only_when_archived_and_unneeded() {
         node.pg.initdb().await.unwrap();
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), PATIENCE).await.unwrap();
+        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
         // More than wal_keep_size follows the slot's position.
         for segment in 0..22 {
             if segment == 2 {
@@ -103,9 +103,9 @@ fn a_stopped_servers_wal_is_removed_only_when_archived_and_unneeded() {
 
 #[test]
 fn a_standby_ignores_a_foreign_timeline_in_the_archive_and_in_pg_wal() {
-    on_each_version(|bench| async move {
-        let primary = bench.primary("n1", 2).await;
-        let mut config = bench.config("n2");
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let mut config = fixture.config("n2");
         let foreign = config.data_dir.with_file_name("00000003.history");
         std::fs::write(&foreign, "1\t0/10\tx\n2\t0/20\ttrial restore\n").unwrap();
         let command = format!("cp {} %p", foreign.with_file_name("%f").display());

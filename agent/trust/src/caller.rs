@@ -21,7 +21,7 @@ pub enum Role {
 
 impl Role {
     /// The roles that a credential can have.
-    pub const GRANTED: [Role; 4] = [Role::Joiner, Role::Viewer, Role::Operator, Role::Admin];
+    pub const GRANTABLE: [Role; 4] = [Role::Joiner, Role::Viewer, Role::Operator, Role::Admin];
 
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -36,8 +36,8 @@ impl Role {
 
     /// Returns the role with this name, if a credential can have it.
     #[must_use]
-    pub fn granted(name: &str) -> Option<Role> {
-        Role::GRANTED.into_iter().find(|role| role.name() == name)
+    pub fn parse_grantable(name: &str) -> Option<Role> {
+        Role::GRANTABLE.into_iter().find(|role| role.name() == name)
     }
 }
 
@@ -63,16 +63,16 @@ pub struct Caller {
 
 /// The domain under which certificates name their owners. It is not in the public DNS, so no real host name can pass
 /// for an identity.
-const ZONE: &str = ".pgctl.internal";
+const DOMAIN: &str = ".pgctl.internal";
 /// Marks the name that holds the issue time. It is not a role, so that name cannot be mistaken for a user's identity.
-const GRANTED: &str = ".granted-ms";
+const GRANTED_AT_LABEL: &str = ".granted-ms";
 
 impl Caller {
     /// The name in every agent's certificate. Clients expect it regardless of the address they connect to.
     pub(crate) const AGENT: &str = "agent.pgctl.internal";
 
     /// Returns the caller for a connection without authentication, which has full permissions.
-    pub(crate) fn unasked() -> Caller {
+    pub(crate) fn unauthenticated() -> Caller {
         Caller {
             role: Role::Agent,
             name: Some("unauthenticated client".to_owned()),
@@ -92,19 +92,19 @@ impl Caller {
         // A clock before 1970 gives an unknown issue time.
         let granted_ms = now.map_or(0, |now| now.as_millis());
         vec![
-            format!("{name}.{role}{ZONE}"),
-            format!("{granted_ms}{GRANTED}{ZONE}"),
+            format!("{name}.{role}{DOMAIN}"),
+            format!("{granted_ms}{GRANTABLE}{DOMAIN}"),
         ]
     }
 
     /// Extracts the identity from a verified certificate. Returns `None` if it contains none.
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Caller> {
+    pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Caller> {
         let not_before_ms = crate::not_before::unix_ms(certificate);
         let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
         let mut names = certificate.valid_dns_names();
-        let granted = |name: &str| name.strip_suffix(ZONE)?.strip_suffix(GRANTED)?.parse().ok();
+        let granted = |name: &str| name.strip_suffix(DOMAIN)?.strip_suffix(GRANTED_AT_LABEL)?.parse().ok();
         let granted_ms = names.find_map(granted).unwrap_or_default();
-        let caller = certificate.valid_dns_names().find_map(Caller::of_name)?;
+        let caller = certificate.valid_dns_names().find_map(Caller::from_name)?;
         Some(Caller {
             granted_ms,
             not_before_ms,
@@ -112,7 +112,7 @@ impl Caller {
         })
     }
 
-    fn of_name(name: &str) -> Option<Caller> {
+    fn from_name(name: &str) -> Option<Caller> {
         if name == Caller::AGENT {
             return Some(Caller {
                 role: Role::Agent,
@@ -122,10 +122,10 @@ impl Caller {
                 chain: Vec::new(),
             });
         }
-        let (person, role) = name.strip_suffix(ZONE)?.rsplit_once('.')?;
+        let (user, role) = name.strip_suffix(DOMAIN)?.rsplit_once('.')?;
         Some(Caller {
-            role: Role::granted(role)?,
-            name: Some(person.to_owned()),
+            role: Role::parse_grantable(role)?,
+            name: Some(user.to_owned()),
             granted_ms: 0,
             not_before_ms: None,
             chain: Vec::new(),
@@ -148,10 +148,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_gets_a_role_by_a_name_that_only_looks_like_ours() {
+    fn similar_names_grant_no_role() {
         let names = Caller::certificate_names("ann", Role::Operator);
-        assert_eq!(Caller::of_name(&names[1]), None);
-        let read = Caller::of_name(&names[0]).expect("ours");
+        assert_eq!(Caller::from_name(&names[1]), None);
+        let read = Caller::from_name(&names[0]).expect("ours");
         assert_eq!((read.role, read.name.as_deref()), (Role::Operator, Some("ann")));
         for name in [
             "ann.agent.pgctl.internal",
@@ -161,7 +161,7 @@ mod tests {
             "agent.example.org",
             "",
         ] {
-            assert_eq!(Caller::of_name(name), None, "{name}");
+            assert_eq!(Caller::from_name(name), None, "{name}");
         }
     }
 }

@@ -28,7 +28,7 @@ impl Dial for SystemResolver {
 /// Opens channels on which both ends are authenticated as `trust` requires.
 #[derive(Clone, Default)]
 pub struct Connector<D = SystemResolver> {
-    pub names: D,
+    pub dialer: D,
     pub trust: Trust,
 }
 
@@ -37,7 +37,7 @@ impl Connector {
     #[must_use]
     pub fn new(trust: Trust) -> Connector {
         Connector {
-            names: SystemResolver,
+            dialer: SystemResolver,
             trust,
         }
     }
@@ -84,7 +84,7 @@ impl<D: Dial> Service<Uri> for Connector<D> {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Connector { names, trust } = self.clone();
+        let Connector { dialer: names, trust } = self.clone();
         Box::pin(async move {
             let address = uri.authority().map_or("", |authority| authority.as_str());
             let dial = || async {

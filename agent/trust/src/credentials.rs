@@ -1,9 +1,9 @@
 //! A process's TLS identity and trusted CAs, reloaded when their files change.
 
-use crate::authority::Authority;
+use crate::ca::ClusterCa;
 use crate::caller::Caller;
-use crate::grant::Grant;
-use crate::pem::{Stamp, certificates, private_key, stamp};
+use crate::issue_credential::UserCredential;
+use crate::pem::{FileStamp, certificates, private_key, stamp};
 use crate::{Role, Secret, ServerCertificate, TrustError};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -18,11 +18,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 /// Agents speak only HTTP/2 on this port, and some clients require it to be negotiated with ALPN.
-const PROTOCOL: &[u8] = b"h2";
+const ALPN_PROTOCOL: &[u8] = b"h2";
 
 /// The identity of a process that has the cluster secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Who {
+pub enum Principal {
     Agent,
     /// A user who can read the cluster secret. The name is used only for logging.
     Admin(String),
@@ -30,7 +30,7 @@ pub enum Who {
 
 /// An agent's certificate files from an external PKI.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pki {
+pub struct PkiFiles {
     /// The trusted CA certificates.
     pub ca: PathBuf,
     /// This node's certificate, followed by any intermediates. It must include the name `agent.pgctl.internal`.
@@ -42,14 +42,14 @@ pub struct Pki {
 enum Source {
     /// A file with the cluster secret or a user credential.
     File(PathBuf),
-    Pki(Pki),
+    PkiFiles(PkiFiles),
 }
 
 impl Source {
-    fn stamps(&self) -> Vec<Stamp> {
+    fn file_stamps(&self) -> Vec<FileStamp> {
         match self {
             Source::File(file) => vec![stamp(file)],
-            Source::Pki(Pki { ca, certificate, key }) => {
+            Source::PkiFiles(PkiFiles { ca, certificate, key }) => {
                 [ca, certificate, key].map(|file| stamp(file)).into()
             }
         }
@@ -59,13 +59,13 @@ impl Source {
 /// A process's TLS identity and the CAs that it trusts.
 pub struct Credentials {
     source: Source,
-    who: Who,
-    loaded: RwLock<Loaded>,
+    principal: Principal,
+    loaded: RwLock<LoadedCredentials>,
 }
 
 #[derive(Clone)]
-struct Loaded {
-    stamps: Vec<Stamp>,
+struct LoadedCredentials {
+    file_stamps: Vec<FileStamp>,
     client: Arc<ClientConfig>,
     roots: Arc<RootCertStore>,
     /// `None` for users, who accept no connections.
@@ -79,23 +79,23 @@ impl Credentials {
     ///
     /// # Errors
     /// The file is unreadable or contains neither.
-    pub fn open(file: &Path, who: Who) -> Result<Credentials, TrustError> {
-        Credentials::of(Source::File(file.to_owned()), who)
+    pub fn open(file: &Path, principal: Principal) -> Result<Credentials, TrustError> {
+        Credentials::from_source(Source::File(file.to_owned()), principal)
     }
 
     /// Loads an agent's credentials from an external PKI.
     ///
     /// # Errors
     /// One of the files is unreadable or invalid.
-    pub fn of_pki(files: Pki) -> Result<Credentials, TrustError> {
-        Credentials::of(Source::Pki(files), Who::Agent)
+    pub fn from_pki(files: PkiFiles) -> Result<Credentials, TrustError> {
+        Credentials::from_source(Source::PkiFiles(files), Principal::Agent)
     }
 
-    fn of(source: Source, who: Who) -> Result<Credentials, TrustError> {
+    fn from_source(source: Source, principal: Principal) -> Result<Credentials, TrustError> {
         Ok(Credentials {
-            loaded: RwLock::new(Loaded::read(&source, &who)?),
+            loaded: RwLock::new(LoadedCredentials::read(&source, &principal)?),
             source,
-            who,
+            principal,
         })
     }
 
@@ -105,10 +105,10 @@ impl Credentials {
     /// # Errors
     /// As [`Credentials::open`].
     pub fn refresh(&self) -> Result<bool, TrustError> {
-        if self.source.stamps() == self.loaded().stamps {
+        if self.source.file_stamps() == self.loaded().file_stamps {
             return Ok(false);
         }
-        let loaded = Loaded::read(&self.source, &self.who)?;
+        let loaded = LoadedCredentials::read(&self.source, &self.principal)?;
         *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         Ok(true)
     }
@@ -120,7 +120,7 @@ impl Credentials {
     pub async fn connect(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
         let name = ServerName::try_from(Caller::AGENT).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.loaded().client);
-        connector.connect(name, stream).await.map_err(explained)
+        connector.connect(name, stream).await.map_err(explain_tls_error)
     }
 
     /// Performs the mutual TLS handshake as a server, and returns the client's identity.
@@ -133,7 +133,7 @@ impl Credentials {
             config.ok_or_else(|| io::Error::other("cannot accept connections with a user credential"))?;
         let stream = TlsAcceptor::from(config).accept(stream).await?;
         let certificates = stream.get_ref().1.peer_certificates();
-        let caller = certificates.and_then(|chain| Caller::of(chain.first()?));
+        let caller = certificates.and_then(|chain| Caller::from_certificate(chain.first()?));
         let mut caller =
             caller.ok_or_else(|| io::Error::other("client certificate contains no pgctl identity"))?;
         if caller.role != Role::Agent {
@@ -151,13 +151,13 @@ impl Credentials {
         if caller.role == Role::Agent {
             return Ok(());
         }
-        let (own, intermediates) = caller.chain.split_first().ok_or(TrustError::Untrusted)?;
+        let (leaf, intermediates) = caller.chain.split_first().ok_or(TrustError::Untrusted)?;
         let verifier =
             WebPkiClientVerifier::builder_with_provider(self.loaded().roots, Arc::new(default_provider()))
                 .build()
                 .map_err(|_| TrustError::Untrusted)?;
         let now = UnixTime::since_unix_epoch(Duration::from_millis(unix_ms));
-        match verifier.verify_client_cert(own, intermediates, now) {
+        match verifier.verify_client_cert(leaf, intermediates, now) {
             Ok(_) => Ok(()),
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::Expired | CertificateError::ExpiredContext { .. },
@@ -181,70 +181,70 @@ impl Credentials {
 
     /// Returns the CA certificates of the cluster's PostgreSQL servers in PEM format; empty without a cluster secret.
     #[must_use]
-    pub fn authorities_of_servers(&self) -> String {
+    pub fn server_ca_pem(&self) -> String {
         let secrets = self.loaded().secrets;
         let authorities = secrets
             .iter()
-            .filter_map(|secret| Authority::of_servers(secret).ok());
+            .filter_map(|secret| ClusterCa::for_servers(secret).ok());
         authorities
             .map(|authority| authority.certificate().pem())
             .collect()
     }
 
-    fn loaded(&self) -> Loaded {
+    fn loaded(&self) -> LoadedCredentials {
         self.loaded.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-impl Loaded {
-    fn read(source: &Source, who: &Who) -> Result<Loaded, TrustError> {
+impl LoadedCredentials {
+    fn read(source: &Source, principal: &Principal) -> Result<LoadedCredentials, TrustError> {
         // Take the stamps before reading, so that a concurrent change causes another reload.
-        let stamps = source.stamps();
+        let file_stamps = source.file_stamps();
         let file = match source {
             Source::File(file) => file,
-            Source::Pki(files) => return Loaded::of_pki(stamps, files),
+            Source::PkiFiles(files) => return LoadedCredentials::from_pki(file_stamps, files),
         };
-        let text = text_of(file)?;
+        let text = read_text(file)?;
         let malformed = |why| TrustError::Malformed {
             file: file.display().to_string(),
             why,
         };
-        if let Some(grant) = Grant::read(&text) {
+        if let Some(grant) = UserCredential::parse(&text) {
             let grant = grant.map_err(malformed)?;
-            if *who == Who::Agent {
+            if *principal == Principal::Agent {
                 return Err(malformed("an agent cannot use a user credential".to_owned()));
             }
             let client = client_config(&roots(&grant.authorities)?, vec![grant.certificate], grant.key)?;
-            return Ok(Loaded {
-                stamps,
+            return Ok(LoadedCredentials {
+                file_stamps,
                 client,
                 server: None,
                 roots: roots(&grant.authorities)?,
                 secrets: Vec::new(),
             });
         }
-        let secrets = Secret::read(&text).map_err(malformed)?;
+        let secrets = Secret::parse_file(&text).map_err(malformed)?;
         let authorities = secrets
             .iter()
-            .map(Authority::of)
+            .map(ClusterCa::for_agents)
             .collect::<Result<Vec<_>, TrustError>>()?;
-        let believed: Vec<_> = authorities
+        let trusted: Vec<_> = authorities
             .iter()
             .map(|authority| authority.certificate().der().clone())
             .collect();
-        let roots = roots(&believed)?;
-        let (names, serves) = match who {
-            Who::Agent => (vec![Caller::AGENT.to_owned()], true),
-            Who::Admin(name) => (Caller::certificate_names(&as_label(name), Role::Admin), false),
+        let roots = roots(&trusted)?;
+        let (names, is_server) = match principal {
+            Principal::Agent => (vec![Caller::AGENT.to_owned()], true),
+            Principal::Admin(name) => (Caller::certificate_names(&as_label(name), Role::Admin), false),
         };
-        let own = authorities[0].issue(&names, serves, None)?;
-        let (certificate, key) = (own.certificate.der().clone(), own.private_key());
-        let server = match serves {
+        let leaf = authorities[0].issue(&names, is_server, None)?;
+        let (certificate, key) = (leaf.certificate.der().clone(), leaf.private_key());
+        let server = match is_server {
             true => Some(server_config(&roots, vec![certificate.clone()], key.clone_key())?),
             false => None,
         };
-        Ok(Loaded {
-            stamps,
+        Ok(LoadedCredentials {
+            file_stamps,
             client: client_config(&roots, vec![certificate], key)?,
             server,
             roots,
@@ -253,11 +253,11 @@ impl Loaded {
     }
 }
 
-impl Loaded {
-    fn of_pki(stamps: Vec<Stamp>, files: &Pki) -> Result<Loaded, TrustError> {
+impl LoadedCredentials {
+    fn from_pki(file_stamps: Vec<FileStamp>, files: &PkiFiles) -> Result<LoadedCredentials, TrustError> {
         let roots = roots(&certificates(&files.ca)?)?;
         let chain = certificates(&files.certificate)?;
-        let caller = chain.first().and_then(Caller::of);
+        let caller = chain.first().and_then(Caller::from_certificate);
         if caller.is_none_or(|caller| caller.role != Role::Agent) {
             return Err(TrustError::File {
                 file: files.certificate.display().to_string(),
@@ -268,8 +268,8 @@ impl Loaded {
             });
         }
         let key = private_key(&files.key)?;
-        Ok(Loaded {
-            stamps,
+        Ok(LoadedCredentials {
+            file_stamps,
             server: Some(server_config(&roots, chain.clone(), key.clone_key())?),
             client: client_config(&roots, chain, key)?,
             roots,
@@ -279,8 +279,8 @@ impl Loaded {
 }
 
 /// Reads the cluster secrets in a file.
-pub(crate) fn secrets_in(file: &Path) -> Result<Vec<Secret>, TrustError> {
-    Secret::read(&text_of(file)?).map_err(|why| TrustError::Malformed {
+pub(crate) fn read_secrets(file: &Path) -> Result<Vec<Secret>, TrustError> {
+    Secret::parse_file(&read_text(file)?).map_err(|why| TrustError::Malformed {
         file: file.display().to_string(),
         why,
     })
@@ -291,8 +291,8 @@ pub(crate) fn secrets_in(file: &Path) -> Result<Vec<Secret>, TrustError> {
 /// # Errors
 /// The file is unreadable or contains no secret.
 pub fn first_secret(file: &Path) -> Result<String, TrustError> {
-    let secrets = secrets_in(file)?;
-    let first = secrets.first().map(Secret::line);
+    let secrets = read_secrets(file)?;
+    let first = secrets.first().map(Secret::to_line);
     first.ok_or_else(|| TrustError::Malformed {
         file: file.display().to_string(),
         why: "file is empty".to_owned(),
@@ -303,13 +303,13 @@ pub fn first_secret(file: &Path) -> Result<String, TrustError> {
 ///
 /// # Errors
 /// The file is unreadable or contains no secret.
-pub fn authorities_of_servers(file: &Path) -> Result<String, TrustError> {
-    let authorities = secrets_in(file)?;
-    let pem = |secret: &Secret| Ok(Authority::of_servers(secret)?.certificate().pem());
+pub fn server_ca_pem(file: &Path) -> Result<String, TrustError> {
+    let authorities = read_secrets(file)?;
+    let pem = |secret: &Secret| Ok(ClusterCa::for_servers(secret)?.certificate().pem());
     authorities.iter().map(pem).collect()
 }
 
-fn text_of(file: &Path) -> Result<String, TrustError> {
+fn read_text(file: &Path) -> Result<String, TrustError> {
     limits::read_to_string(file).map_err(|error| TrustError::Unreadable {
         file: file.display().to_string(),
         error,
@@ -343,7 +343,7 @@ fn client_config(
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(Arc::clone(roots))
         .with_client_auth_cert(chain, key)?;
-    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
     Ok(Arc::new(config))
 }
 
@@ -363,12 +363,12 @@ fn server_config(
     // Disable session resumption, so that every connection is authenticated again. A credential may have expired
     // meanwhile.
     config.send_tls13_tickets = 0;
-    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
     Ok(Arc::new(config))
 }
 
 /// Rewords common handshake errors to state their cause.
-fn explained(error: io::Error) -> io::Error {
+fn explain_tls_error(error: io::Error) -> io::Error {
     use rustls::Error;
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     let (kind, why) = match tls {

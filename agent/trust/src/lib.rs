@@ -2,30 +2,30 @@
 //!
 //! All nodes share one secret, from which the cluster's certificate authority (CA) is derived. Each process issues
 //! itself a certificate at startup, so nothing expires or needs renewal. Users without the secret get a certificate
-//! from the same CA, with a role and an expiration time ([`grant`]). Connections use mutual TLS 1.3.
+//! from the same CA, with a role and an expiration time ([`issue_credential`]). Connections use mutual TLS 1.3.
 
-mod authority;
+mod ca;
 mod caller;
 mod connector;
 mod credentials;
-mod door;
-mod grant;
+mod tls_acceptor;
+mod issue_credential;
 mod not_before;
 mod pem;
 mod secret;
-mod servers;
+mod server_certificates;
 mod stream;
 mod trust;
 
 pub use caller::{Caller, Role};
 pub use connector::{Connector, Dial, SystemResolver};
-pub use credentials::{Credentials, Pki, Who, authorities_of_servers, first_secret};
-pub use door::{Door, Visit};
-pub use grant::{grant, is_credential_name};
+pub use credentials::{Credentials, PkiFiles, Principal, server_ca_pem, first_secret};
+pub use tls_acceptor::{OptionalTlsAcceptor, AcceptedStream};
+pub use issue_credential::{issue_credential, is_credential_name};
 pub use secret::Secret;
-pub use servers::ServerCertificate;
+pub use server_certificates::ServerCertificate;
 pub use stream::Stream;
-pub use trust::{Trust, refused};
+pub use trust::{Trust, authentication_error};
 
 /// An invitation for this name can be used by any number of nodes until it expires.
 pub const ANY_NODE: &str = "any-node";

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::time::SystemTime;
 
 /// A file's modification time and size, which detect a change without reading the file.
-pub(crate) type Stamp = Option<(SystemTime, u64)>;
+pub(crate) type FileStamp = Option<(SystemTime, u64)>;
 
-pub(crate) fn stamp(file: &Path) -> Stamp {
+pub(crate) fn stamp(file: &Path) -> FileStamp {
     let metadata = fs::metadata(file).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))
 }

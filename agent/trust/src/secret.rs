@@ -10,7 +10,7 @@ use std::fmt;
 const PREFIX: &str = "pgctl_secret_1_";
 const LENGTH: usize = 32;
 /// The length of the trailing checksum, which distinguishes a damaged copy from another cluster's secret.
-const CHECK: usize = 4;
+const CHECKSUM_LENGTH: usize = 4;
 
 /// The cluster secret, which all nodes of a cluster share.
 #[derive(Clone, PartialEq, Eq)]
@@ -34,11 +34,11 @@ impl Secret {
     ///
     /// # Errors
     /// The message describes the problem without quoting the content.
-    pub fn read(text: &str) -> Result<Vec<Secret>, String> {
+    pub fn parse_file(text: &str) -> Result<Vec<Secret>, String> {
         let lines = text.lines().map(str::trim).enumerate();
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let secrets = lines
-            .map(|(at, line)| Secret::of_line(line).map_err(|why| format!("line {}: {why}", at + 1)))
+            .map(|(at, line)| Secret::parse_line(line).map_err(|why| format!("line {}: {why}", at + 1)))
             .collect::<Result<Vec<Secret>, String>>()?;
         match secrets.is_empty() {
             true => Err("file is empty; create a secret with \"pgctl secret new\"".to_owned()),
@@ -46,13 +46,13 @@ impl Secret {
         }
     }
 
-    fn of_line(line: &str) -> Result<Secret, String> {
+    fn parse_line(line: &str) -> Result<Secret, String> {
         let Some(digits) = line.strip_prefix(PREFIX) else {
             return Err(format!(
                 "a secret must begin with {PREFIX}; create one with \"pgctl secret new\""
             ));
         };
-        let bytes = bytes(digits).filter(|bytes| bytes.len() == LENGTH + CHECK);
+        let bytes = decode_hex(digits).filter(|bytes| bytes.len() == LENGTH + CHECKSUM_LENGTH);
         let Some(bytes) = bytes else {
             return Err("secret is incomplete or malformed; copy the file again".to_owned());
         };
@@ -60,20 +60,20 @@ impl Secret {
         if checksum(secret) != check {
             return Err("secret is damaged (checksum mismatch); copy the file again".to_owned());
         }
-        let mut own = [0; LENGTH];
-        own.copy_from_slice(secret);
-        Ok(Secret(own))
+        let mut array = [0; LENGTH];
+        array.copy_from_slice(secret);
+        Ok(Secret(array))
     }
 
-    /// Returns the text form that [`Secret::read`] parses. It must never be logged or displayed.
+    /// Returns the text form that [`Secret::parse_file`] parses. It must never be logged or displayed.
     #[must_use]
-    pub fn line(&self) -> String {
+    pub fn to_line(&self) -> String {
         let digits = self.0.iter().copied().chain(checksum(&self.0));
         digits.fold(PREFIX.to_owned(), |line, byte| format!("{line}{byte:02x}"))
     }
 
     /// Derives a key for one purpose. The key reveals nothing about the secret or about the keys for other purposes.
-    pub(crate) fn key_for(&self, purpose: &str) -> [u8; 32] {
+    pub(crate) fn derive_key(&self, purpose: &str) -> [u8; 32] {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), purpose.as_bytes());
         let mut key = [0; 32];
         key.copy_from_slice(tag.as_ref());
@@ -87,14 +87,14 @@ impl fmt::Debug for Secret {
     }
 }
 
-fn checksum(secret: &[u8]) -> [u8; CHECK] {
+fn checksum(secret: &[u8]) -> [u8; CHECKSUM_LENGTH] {
     let digest = digest::digest(&digest::SHA256, secret);
-    let mut check = [0; CHECK];
-    check.copy_from_slice(&digest.as_ref()[..CHECK]);
+    let mut check = [0; CHECKSUM_LENGTH];
+    check.copy_from_slice(&digest.as_ref()[..CHECKSUM_LENGTH]);
     check
 }
 
-fn bytes(digits: &str) -> Option<Vec<u8>> {
+fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let digits = digits.as_bytes().chunks(2);
     let byte = |two: &[u8]| {
         let value = |digit: &u8| char::from(*digit).to_digit(16);
@@ -114,15 +114,15 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_read_as_it_was_written_among_comments_and_others() {
+    fn parses_several_secrets_and_comments() {
         let (one, other) = (secret(), secret());
-        let text = format!("# of main\n\n  {}\r\n{}\n", one.line(), other.line());
-        assert_eq!(Secret::read(&text), Ok(vec![one, other]));
+        let text = format!("# of main\n\n  {}\r\n{}\n", one.to_line(), other.to_line());
+        assert_eq!(Secret::parse_file(&text), Ok(vec![one, other]));
     }
 
     #[test]
-    fn what_is_wrong_is_told_without_the_secret() {
-        let line = secret().line();
+    fn errors_do_not_reveal_the_secret() {
+        let line = secret().to_line();
         let short = &line[..line.len() - 3];
         for (text, expected) in [
             ("", "empty"),
@@ -130,7 +130,7 @@ mod tests {
             ("\nhunter2", "line 2"),
             (short, "incomplete"),
         ] {
-            let why = Secret::read(text).expect_err("refused");
+            let why = Secret::parse_file(text).expect_err("refused");
             assert!(why.contains(expected), "{text:?}: {why}");
             assert!(!why.contains("hunter2") && !why.contains(&line[20..40]), "{why}");
         }
@@ -139,14 +139,14 @@ mod tests {
     #[test]
     fn keys_for_two_purposes_differ() {
         let secret = secret();
-        assert_ne!(secret.key_for("a"), secret.key_for("b"));
-        assert_eq!(secret.key_for("a"), secret.key_for("a"));
+        assert_ne!(secret.derive_key("a"), secret.derive_key("b"));
+        assert_eq!(secret.derive_key("a"), secret.derive_key("a"));
     }
 
     proptest! {
         #[test]
-        fn a_mangled_line_is_refused_or_the_same(found in mangled::text(&Secret([7; LENGTH]).line())) {
-            if let Ok(read) = Secret::read(&found) {
+        fn corruption_never_yields_a_different_secret(found in mangled::text(&Secret([7; LENGTH]).to_line())) {
+            if let Ok(read) = Secret::parse_file(&found) {
                 prop_assert!(read.iter().all(|secret| *secret == Secret([7; LENGTH])));
             }
         }

@@ -17,14 +17,14 @@ pub struct Trust {
     pub plaintext: bool,
 }
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first byte of a TLS connection: a handshake record.
 const HANDSHAKE: u8 = 22;
 
 impl Trust {
     /// Returns whether unauthenticated clients are accepted.
     #[must_use]
-    pub fn lets_strangers_in(&self) -> bool {
+    pub fn accepts_unauthenticated(&self) -> bool {
         self.credentials.is_none() || self.plaintext
     }
 
@@ -57,17 +57,17 @@ impl Trust {
     /// The client was rejected, or the handshake timed out.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, Caller)> {
         let Some(credentials) = &self.credentials else {
-            return Ok((Stream::Plain(stream), Caller::unasked()));
+            return Ok((Stream::Plain(stream), Caller::unauthenticated()));
         };
-        let asked = async {
+        let handshake = async {
             let mut first = [0];
-            let speaks = stream.peek(&mut first).await? > 0;
-            match speaks {
+            let has_data = stream.peek(&mut first).await? > 0;
+            match has_data {
                 true if first[0] == HANDSHAKE => {
                     let (stream, caller) = credentials.accept(stream).await?;
                     Ok((Stream::Tls(Box::new(stream.into())), caller))
                 }
-                true if self.plaintext => Ok((Stream::Plain(stream), Caller::unasked())),
+                true if self.plaintext => Ok((Stream::Plain(stream), Caller::unauthenticated())),
                 true => {
                     refuse(stream).await?;
                     Err(io::Error::other("client did not use TLS"))
@@ -75,7 +75,7 @@ impl Trust {
                 false => Err(io::ErrorKind::UnexpectedEof.into()),
             }
         };
-        tokio::time::timeout(PATIENCE, asked)
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
@@ -89,8 +89,8 @@ const REFUSAL: &str = "this agent talks only to those who have the secret of its
 /// Returns a message for the user if `error` was caused by an agent rejecting the client. With TLS 1.3, the client
 /// learns of a rejection only from the first response, not from the handshake.
 #[must_use]
-pub fn refused(error: &(dyn Error + 'static)) -> Option<&'static str> {
-    const ANSWERS: [(&str, &str); 3] = [
+pub fn authentication_error(error: &(dyn Error + 'static)) -> Option<&'static str> {
+    const MESSAGES: [(&str, &str); 3] = [
         (
             REFUSAL,
             "authentication failed: the agent requires the cluster secret or a credential; run pgctl with \
@@ -108,7 +108,7 @@ pub fn refused(error: &(dyn Error + 'static)) -> Option<&'static str> {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     let texts = causes.map(ToString::to_string);
     texts
-        .flat_map(|text| ANSWERS.into_iter().filter(move |(said, _)| text.contains(said)))
+        .flat_map(|text| MESSAGES.into_iter().filter(move |(pattern, _)| text.contains(pattern)))
         .map(|(_, meaning)| meaning)
         .next()
 }
@@ -132,24 +132,24 @@ async fn refuse(mut stream: TcpStream) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Secret, Who};
+    use crate::{Secret, Principal};
     use tokio::net::TcpListener;
 
-    fn with(plaintext: bool) -> Trust {
+    fn with_secret(plaintext: bool) -> Trust {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
-        std::fs::write(&file, Secret::read(ONE).expect("a secret")[0].line()).expect("writable");
-        let credentials = Credentials::open(file.path(), Who::Agent).expect("a secret");
+        std::fs::write(&file, Secret::parse_file(SECRET).expect("a secret")[0].to_line()).expect("writable");
+        let credentials = Credentials::open(file.path(), Principal::Agent).expect("a secret");
         Trust {
             credentials: Some(Arc::new(credentials)),
             plaintext,
         }
     }
 
-    const ONE: &str = "pgctl_secret_1_0000000000000000000000000000000000000000000000000000000000000000\
+    const SECRET: &str = "pgctl_secret_1_0000000000000000000000000000000000000000000000000000000000000000\
                        66687aad";
 
     /// Exchanges one byte between `client` and `server`, and returns whether the connection was encrypted.
-    async fn meet(client: &Trust, server: &Trust) -> Result<bool, String> {
+    async fn exchange_byte(client: &Trust, server: &Trust) -> Result<bool, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
         let serve = async {
@@ -181,29 +181,29 @@ mod tests {
         };
         tokio::select! {
             () = serve => Err("the server ended".to_owned()),
-            met = call => met,
+            result = call => result,
         }
     }
 
     #[tokio::test]
-    async fn a_cluster_is_closed_node_by_node_and_opened_again_without_a_pair_that_cannot_talk() {
-        let (open, between, closed) = (Trust::default(), with(true), with(false));
-        for (one, other, hidden) in [
+    async fn authentication_can_be_enabled_node_by_node() {
+        let (open, transitional, closed) = (Trust::default(), with_secret(true), with_secret(false));
+        for (one, other, encrypted) in [
             (&open, &open, false),
-            (&open, &between, false),
-            (&between, &between, true),
-            (&between, &closed, true),
+            (&open, &transitional, false),
+            (&transitional, &transitional, true),
+            (&transitional, &closed, true),
             (&closed, &closed, true),
         ] {
-            assert_eq!(meet(one, other).await, Ok(hidden));
-            assert_eq!(meet(other, one).await, Ok(hidden));
+            assert_eq!(exchange_byte(one, other).await, Ok(encrypted));
+            assert_eq!(exchange_byte(other, one).await, Ok(encrypted));
         }
-        assert!(meet(&open, &closed).await.is_err());
-        assert!(meet(&closed, &open).await.is_err());
+        assert!(exchange_byte(&open, &closed).await.is_err());
+        assert!(exchange_byte(&closed, &open).await.is_err());
     }
 
     #[tokio::test]
-    async fn who_has_no_secret_reads_what_to_do() {
+    async fn plaintext_client_gets_a_hint() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
         let ask = async {
@@ -216,7 +216,7 @@ mod tests {
             stream.read_to_end(&mut answer).await.expect("an answer");
             answer
         };
-        let closed = with(false);
+        let closed = with_secret(false);
         let refuse = async {
             let (stream, _) = listener.accept().await.expect("a connection");
             closed.accept(stream).await.map(|_| ())

@@ -28,9 +28,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// The agent limits its own work, so this timeout only matters if it hangs.
-const ANSWER: Duration = Duration::from_secs(75);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(75);
 /// The timeout for a standby, whose requests the agent answers immediately.
-const ANSWER_TO_STANDBY: Duration = Duration::from_secs(10);
+const STANDBY_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The agent refused or was unreachable. The server keeps the file and retries.
 const FAILED: u8 = 1;
 /// The command line is invalid.
@@ -55,28 +55,28 @@ fn main() -> ExitCode {
             Path::new(socket),
             &format!("get {name}"),
             Path::new(path),
-            ANSWER,
+            REPLY_TIMEOUT,
             STOP,
         ),
         [socket, "get-or-wait", name, path] => get(
             Path::new(socket),
             &format!("get {name}"),
             Path::new(path),
-            ANSWER,
+            REPLY_TIMEOUT,
             ABSENT,
         ),
         [socket, "get-or-stream", name, path] => {
-            let question = format!("follow {name}");
+            let request = format!("follow {name}");
             get(
                 Path::new(socket),
-                &question,
+                &request,
                 Path::new(path),
-                ANSWER_TO_STANDBY,
+                STANDBY_REPLY_TIMEOUT,
                 ABSENT,
             )
         }
         _ => {
-            complain("usage: pgctl-wal SOCKET push %p | get %f %p | get-or-stream %f %p | get-or-wait %f %p");
+            log_error("usage: pgctl-wal SOCKET push %p | get %f %p | get-or-stream %f %p | get-or-wait %f %p");
             // A mistyped `get` must stop the server too, instead of ending its recovery.
             return ExitCode::from(if words.get(1) == Some(&"get") { STOP } else { USAGE });
         }
@@ -85,89 +85,89 @@ fn main() -> ExitCode {
 }
 
 fn push(socket: &Path, path: &str) -> u8 {
-    match ask(socket, &format!("push {path}"), ANSWER) {
-        Ok((answer, _)) if answer == "ok" => 0,
-        Ok((answer, _)) => {
-            complain(&format!("could not archive file \"{path}\": {answer}"));
+    match send_request(socket, &format!("push {path}"), REPLY_TIMEOUT) {
+        Ok((reply, _)) if reply == "ok" => 0,
+        Ok((reply, _)) => {
+            log_error(&format!("could not archive file \"{path}\": {reply}"));
             FAILED
         }
         Err(error) => {
-            complain(&format!("could not archive file \"{path}\": {error}"));
+            log_error(&format!("could not archive file \"{path}\": {error}"));
             FAILED
         }
     }
 }
 
-fn get(socket: &Path, question: &str, path: &Path, within: Duration, otherwise: u8) -> u8 {
-    match fetch(socket, question, path, within) {
+fn get(socket: &Path, request: &str, path: &Path, timeout: Duration, error_code: u8) -> u8 {
+    match fetch(socket, request, path, timeout) {
         Ok(true) => 0,
         Ok(false) => ABSENT,
         // A standby asks several times a second, so its errors go to the agent's log and not to the server's.
-        Err(_) if otherwise == ABSENT => ABSENT,
+        Err(_) if error_code == ABSENT => ABSENT,
         Err(error) => {
-            complain(&format!(
-                "could not fetch WAL file (request \"{question}\"): {error}"
+            log_error(&format!(
+                "could not fetch WAL file (request \"{request}\"): {error}"
             ));
-            otherwise
+            error_code
         }
     }
 }
 
 /// Fetches a file into `path`. Returns `false` if it does not exist.
-fn fetch(socket: &Path, question: &str, path: &Path, within: Duration) -> Result<bool, String> {
-    let (answer, mut rest) = ask(socket, question, within)?;
-    if answer == "absent" {
+fn fetch(socket: &Path, request: &str, path: &Path, timeout: Duration) -> Result<bool, String> {
+    let (reply, mut rest) = send_request(socket, request, timeout)?;
+    if reply == "absent" {
         return Ok(false);
     }
-    let length = answer
+    let length = reply
         .strip_prefix("content ")
         .and_then(|length| length.parse::<u64>().ok());
-    let length = length.ok_or(answer)?;
-    let mut unfinished = path.as_os_str().to_owned();
-    unfinished.push(".pgctl");
-    let unfinished = PathBuf::from(unfinished);
-    let copied = File::create(&unfinished)
+    let length = length.ok_or(reply)?;
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".pgctl");
+    let temp_path = PathBuf::from(temp_path);
+    let copied = File::create(&temp_path)
         .and_then(|mut file| std::io::copy(&mut (&mut rest).take(length), &mut file))
-        .map_err(|error| format!("could not copy to file \"{}\": {error}", unfinished.display()))
+        .map_err(|error| format!("could not copy to file \"{}\": {error}", temp_path.display()))
         .and_then(|copied| {
             (copied == length)
                 .then_some(())
                 .ok_or_else(|| format!("agent sent only {copied} of {length} bytes"))
         })
-        .and_then(|()| std::fs::rename(&unfinished, path).map_err(|error| error.to_string()));
+        .and_then(|()| std::fs::rename(&temp_path, path).map_err(|error| error.to_string()));
     if copied.is_err() {
         // A leftover temporary file is harmless if it cannot be removed.
-        let _ = std::fs::remove_file(&unfinished);
+        let _ = std::fs::remove_file(&temp_path);
     }
     copied.map(|()| true)
 }
 
 /// Sends a request. Returns the first line of the reply, and a reader for the rest.
-fn ask(socket: &Path, question: &str, within: Duration) -> Result<(String, BufReader<UnixStream>), String> {
-    if question.contains('\n') {
+fn send_request(socket: &Path, request: &str, timeout: Duration) -> Result<(String, BufReader<UnixStream>), String> {
+    if request.contains('\n') {
         return Err("file name contains a line break".to_owned());
     }
-    let at = |error: std::io::Error| {
+    let io_error = |error: std::io::Error| {
         format!(
             "could not communicate with the agent at \"{}\": {error}",
             socket.display()
         )
     };
     // Connecting needs no timeout, because the socket is local.
-    let mut stream = UnixStream::connect(socket).map_err(at)?;
-    stream.set_read_timeout(Some(within)).map_err(at)?;
-    stream.set_write_timeout(Some(within)).map_err(at)?;
-    stream.write_all(format!("{question}\n").as_bytes()).map_err(at)?;
+    let mut stream = UnixStream::connect(socket).map_err(io_error)?;
+    stream.set_read_timeout(Some(timeout)).map_err(io_error)?;
+    stream.set_write_timeout(Some(timeout)).map_err(io_error)?;
+    stream.write_all(format!("{request}\n").as_bytes()).map_err(io_error)?;
     let mut rest = BufReader::with_capacity(64 << 10, stream);
-    let mut answer = String::new();
-    rest.read_line(&mut answer).map_err(at)?;
-    if !answer.ends_with('\n') {
+    let mut reply = String::new();
+    rest.read_line(&mut reply).map_err(io_error)?;
+    if !reply.ends_with('\n') {
         return Err("agent closed the connection without responding".to_owned());
     }
-    Ok((answer.trim_end().to_owned(), rest))
+    Ok((reply.trim_end().to_owned(), rest))
 }
 
-fn complain(what: &str) {
+fn log_error(message: &str) {
     // Standard error is the server's log. A failure to write it cannot be reported.
-    let _ = writeln!(std::io::stderr(), "pgctl-wal: {what}");
+    let _ = writeln!(std::io::stderr(), "pgctl-wal: {message}");
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-fn helper(arguments: &[&str]) -> Option<i32> {
+fn run_helper(arguments: &[&str]) -> Option<i32> {
     let done = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
         .args(arguments)
         .output()
@@ -17,21 +17,21 @@ fn helper(arguments: &[&str]) -> Option<i32> {
     done.status.code()
 }
 
-/// Starts a fake agent that answers one request with `answer`. Its thread returns the request.
-fn agent(socket: &Path, answer: &'static [u8]) -> thread::JoinHandle<String> {
+/// Starts a fake agent that answers one request with `reply`. Its thread returns the request.
+fn fake_agent(socket: &Path, reply: &'static [u8]) -> thread::JoinHandle<String> {
     let listener = UnixListener::bind(socket).expect("a socket");
     thread::spawn(move || {
         let (stream, _) = listener.accept().expect("a question");
-        let mut question = String::new();
-        BufReader::new(&stream).read_line(&mut question).expect("a line");
+        let mut request = String::new();
+        BufReader::new(&stream).read_line(&mut request).expect("a line");
         // The client may already have disconnected.
-        let _ = (&stream).write_all(answer);
-        question
+        let _ = (&stream).write_all(reply);
+        request
     })
 }
 
 #[test]
-fn a_push_is_done_only_with_the_agents_word() {
+fn push_succeeds_only_if_agent_confirms() {
     let cases: [(&'static [u8], i32); 5] = [
         (b"ok\n", 0),
         (b"repository near: no answer\n", 1),
@@ -39,18 +39,18 @@ fn a_push_is_done_only_with_the_agents_word() {
         (b"ok", 1),
         (b"", 1),
     ];
-    for (answer, code) in cases {
-        let folder = tempfile::tempdir().expect("a folder");
-        let socket = folder.path().join("s");
-        let asked = agent(&socket, answer);
+    for (reply, code) in cases {
+        let dir = tempfile::tempdir().expect("a folder");
+        let socket = dir.path().join("s");
+        let agent_thread = fake_agent(&socket, reply);
         let socket = socket.display().to_string();
         assert_eq!(
-            helper(&[&socket, "push", "pg_wal/000000010000000000000001"]),
+            run_helper(&[&socket, "push", "pg_wal/000000010000000000000001"]),
             Some(code),
-            "{answer:?}"
+            "{reply:?}"
         );
         assert_eq!(
-            asked.join().expect("asked"),
+            agent_thread.join().expect("asked"),
             "push pg_wal/000000010000000000000001\n"
         );
     }
@@ -60,7 +60,7 @@ fn a_push_is_done_only_with_the_agents_word() {
 type Case = (&'static [u8], i32, i32, Option<&'static [u8]>);
 
 #[test]
-fn a_get_takes_nothing_for_absent_but_the_agents_word() {
+fn get_reports_absent_only_if_agent_does() {
     let cases: [Case; 6] = [
         (b"content 5\nhello", 0, 0, Some(b"hello")),
         (b"absent\n", 1, 1, None),
@@ -69,22 +69,22 @@ fn a_get_takes_nothing_for_absent_but_the_agents_word() {
         (b"content x\nhello", 200, 1, None),
         (b"", 200, 1, None),
     ];
-    for (answer, code, streaming, content) in cases {
-        for (verb, asks, code) in [("get", "get", code), ("get-or-stream", "follow", streaming)] {
-            let folder = tempfile::tempdir().expect("a folder");
-            let (socket, into) = (folder.path().join("s"), folder.path().join("RECOVERYXLOG"));
-            let asked = agent(&socket, answer);
+    for (reply, code, streaming, content) in cases {
+        for (verb, request_verb, code) in [("get", "get", code), ("get-or-stream", "follow", streaming)] {
+            let dir = tempfile::tempdir().expect("a folder");
+            let (socket, into) = (dir.path().join("s"), dir.path().join("RECOVERYXLOG"));
+            let agent_thread = fake_agent(&socket, reply);
             let (socket, path) = (socket.display().to_string(), into.display().to_string());
             assert_eq!(
-                helper(&[&socket, verb, "00000002.history", &path]),
+                run_helper(&[&socket, verb, "00000002.history", &path]),
                 Some(code),
-                "{verb} {answer:?}"
+                "{verb} {reply:?}"
             );
-            assert_eq!(asked.join().expect("asked"), format!("{asks} 00000002.history\n"));
-            assert_eq!(std::fs::read(&into).ok().as_deref(), content, "{answer:?}");
-            let left = std::fs::read_dir(folder.path()).expect("a folder").count();
+            assert_eq!(agent_thread.join().expect("asked"), format!("{request_verb} 00000002.history\n"));
+            assert_eq!(std::fs::read(&into).ok().as_deref(), content, "{reply:?}");
+            let file_count = std::fs::read_dir(dir.path()).expect("a folder").count();
             assert_eq!(
-                left,
+                file_count,
                 1 + usize::from(content.is_some()),
                 "nothing unfinished is left"
             );
@@ -93,27 +93,27 @@ fn a_get_takes_nothing_for_absent_but_the_agents_word() {
 }
 
 #[test]
-fn without_an_agent_wal_stays_and_a_recovery_stops() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let nobody = folder.path().join("nobody").display().to_string();
-    let path = folder.path().join("x").display().to_string();
-    assert_eq!(helper(&[&nobody, "push", "pg_wal/x"]), Some(1));
-    assert_eq!(helper(&[&nobody, "get", "x", &path]), Some(200));
-    assert_eq!(helper(&[&nobody, "get-or-stream", "x", &path]), Some(1));
+fn without_agent_push_fails_and_recovery_stops() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let missing_socket = dir.path().join("nobody").display().to_string();
+    let path = dir.path().join("x").display().to_string();
+    assert_eq!(run_helper(&[&missing_socket, "push", "pg_wal/x"]), Some(1));
+    assert_eq!(run_helper(&[&missing_socket, "get", "x", &path]), Some(200));
+    assert_eq!(run_helper(&[&missing_socket, "get-or-stream", "x", &path]), Some(1));
     assert_eq!(
-        helper(&[&nobody, "get"]),
+        run_helper(&[&missing_socket, "get"]),
         Some(200),
         "a mistake in the command must not end a recovery"
     );
-    assert_eq!(helper(&[&nobody, "push"]), Some(2));
-    assert_eq!(helper(&[]), Some(2));
+    assert_eq!(run_helper(&[&missing_socket, "push"]), Some(2));
+    assert_eq!(run_helper(&[]), Some(2));
 }
 
 #[test]
-fn a_helper_that_is_told_to_end_dies_of_it() {
+fn helper_dies_on_sigterm() {
     for verb in ["push", "get", "get-or-stream"] {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (socket, into) = (folder.path().join("s"), folder.path().join("RECOVERYXLOG"));
+        let dir = tempfile::tempdir().expect("a folder");
+        let (socket, into) = (dir.path().join("s"), dir.path().join("RECOVERYXLOG"));
         let silent = UnixListener::bind(&socket).expect("a socket");
         let mut waiting = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
             .arg(&socket)
@@ -123,12 +123,12 @@ fn a_helper_that_is_told_to_end_dies_of_it() {
             .expect("it runs");
         // The helper sends its request, and waits for a reply that never comes.
         let (stream, _) = silent.accept().expect("a question");
-        let mut question = String::new();
-        BufReader::new(&stream).read_line(&mut question).expect("a line");
-        let told = Command::new("kill").arg(waiting.id().to_string()).status();
-        assert!(told.expect("kill runs").success());
-        let ended = waiting.wait().expect("it ends");
-        assert_eq!(ended.signal(), Some(15), "{verb}: the server waits for it");
+        let mut request = String::new();
+        BufReader::new(&stream).read_line(&mut request).expect("a line");
+        let kill_status = Command::new("kill").arg(waiting.id().to_string()).status();
+        assert!(kill_status.expect("kill runs").success());
+        let exit_status = waiting.wait().expect("it ends");
+        assert_eq!(exit_status.signal(), Some(15), "{verb}: the server waits for it");
         assert!(!into.exists(), "{verb}");
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-const ANSWERS: &[&[u8]] = &[
+const REPLIES: &[&[u8]] = &[
     b"ok\n",
     b"absent\n",
     b"content 5\nhello",
@@ -17,15 +17,15 @@ const ANSWERS: &[&[u8]] = &[
     b"repository near: no answer\n",
 ];
 
-fn answer() -> impl Strategy<Value = Vec<u8>> {
+fn any_reply() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
-        6 => prop::sample::select(ANSWERS).prop_flat_map(mangled::bytes),
-        1 => prop::sample::select(ANSWERS).prop_map(<[u8]>::to_vec),
+        6 => prop::sample::select(REPLIES).prop_flat_map(mangled::bytes),
+        1 => prop::sample::select(REPLIES).prop_map(<[u8]>::to_vec),
         1 => prop::collection::vec(any::<u8>(), 0..200),
     ]
 }
 
-fn helper(arguments: &[&str]) -> Option<i32> {
+fn run_helper(arguments: &[&str]) -> Option<i32> {
     let done = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
         .args(arguments)
         .output()
@@ -34,57 +34,57 @@ fn helper(arguments: &[&str]) -> Option<i32> {
 }
 
 /// Starts a fake agent that answers two requests with the same reply.
-fn agent(socket: &Path, answer: Vec<u8>) -> thread::JoinHandle<()> {
+fn fake_agent(socket: &Path, reply: Vec<u8>) -> thread::JoinHandle<()> {
     let listener = UnixListener::bind(socket).expect("a socket");
     thread::spawn(move || {
         for _ in 0..2 {
             let (stream, _) = listener.accept().expect("a question");
-            let mut question = String::new();
-            BufReader::new(&stream).read_line(&mut question).expect("a line");
+            let mut request = String::new();
+            BufReader::new(&stream).read_line(&mut request).expect("a line");
             // The client may already have disconnected.
-            let _ = (&stream).write_all(&answer);
+            let _ = (&stream).write_all(&reply);
         }
     })
 }
 
 #[test]
-fn rubbish_means_neither_archived_nor_absent() {
+fn garbage_means_neither_archived_nor_absent() {
     let config = mangled::cases(200);
     let cases = config.cases;
     let mut runner = TestRunner::new(config);
     for _ in 0..cases {
-        let answer = answer().new_tree(&mut runner).expect("a case").current();
-        let folder = tempfile::tempdir().expect("a folder");
-        let (socket, into) = (folder.path().join("s"), folder.path().join("RECOVERYXLOG"));
-        let running = agent(&socket, answer.clone());
+        let reply = any_reply().new_tree(&mut runner).expect("a case").current();
+        let dir = tempfile::tempdir().expect("a folder");
+        let (socket, into) = (dir.path().join("s"), dir.path().join("RECOVERYXLOG"));
+        let running = fake_agent(&socket, reply.clone());
         let (socket, path) = (socket.display().to_string(), into.display().to_string());
-        let (line, rest) = match answer.iter().position(|byte| *byte == b'\n') {
-            Some(end) => (Some(answer[..end].trim_ascii_end()), &answer[end + 1..]),
+        let (line, rest) = match reply.iter().position(|byte| *byte == b'\n') {
+            Some(end) => (Some(reply[..end].trim_ascii_end()), &reply[end + 1..]),
             None => (None, &[][..]),
         };
-        let pushed = helper(&[&socket, "push", "pg_wal/000000010000000000000001"]);
+        let pushed = run_helper(&[&socket, "push", "pg_wal/000000010000000000000001"]);
         assert_eq!(
             pushed,
             Some(if line == Some(b"ok") { 0 } else { 1 }),
-            "{answer:?}"
+            "{reply:?}"
         );
-        let got = helper(&[&socket, "get", "000000010000000000000001", &path]);
+        let got = run_helper(&[&socket, "get", "000000010000000000000001", &path]);
         let content = std::fs::read(&into).ok();
         match got {
             Some(0) => {
                 let content = content.expect("a file");
                 let head = format!("content {}", content.len());
-                let said = String::from_utf8_lossy(line.unwrap_or_default());
-                let length = said.strip_prefix("content ").map(str::parse::<usize>);
-                assert_eq!(length, Some(Ok(content.len())), "{said} is not {head}");
-                assert_eq!(content, rest[..content.len()], "{answer:?}");
+                let first_line = String::from_utf8_lossy(line.unwrap_or_default());
+                let length = first_line.strip_prefix("content ").map(str::parse::<usize>);
+                assert_eq!(length, Some(Ok(content.len())), "{first_line} is not {head}");
+                assert_eq!(content, rest[..content.len()], "{reply:?}");
             }
-            Some(1) => assert_eq!((line, content), (Some(&b"absent"[..]), None), "{answer:?}"),
-            Some(200) => assert_eq!(content, None, "{answer:?}"),
-            other => panic!("exit code {other:?} for {answer:?}"),
+            Some(1) => assert_eq!((line, content), (Some(&b"absent"[..]), None), "{reply:?}"),
+            Some(200) => assert_eq!(content, None, "{reply:?}"),
+            other => panic!("exit code {other:?} for {reply:?}"),
         }
         running.join().expect("asked twice");
-        let left = std::fs::read_dir(folder.path()).expect("a folder").count();
-        assert_eq!(left, 1 + usize::from(into.exists()), "nothing unfinished is left");
+        let file_count = std::fs::read_dir(dir.path()).expect("a folder").count();
+        assert_eq!(file_count, 1 + usize::from(into.exists()), "nothing unfinished is left");
     }
 }

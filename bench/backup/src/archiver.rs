@@ -1,12 +1,12 @@
 //! Runs the agent's archiving and backup code as a standalone process, against a server that no agent manages.
 
-use agent_archive::{Archive, ArchiveConfig, Sight};
+use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
-use agent_postgres::{BaseBackupStream, Wanted};
+use agent_postgres::{BaseBackupStream, BaseBackupOptions};
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
-use repository::{BackupFacts, BackupWriter, Line, Repository, RepositoryConfig, inventory};
+use repository::{BackupIdentity, BackupWriter, IncarnationKey, Repository, RepositoryConfig, inventory};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub fn socket(sockets: &Path) -> PathBuf {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    agent_ports::hardening::keep_no_large_blocks();
+    agent_ports::hardening::release_large_allocations();
     let source = Arc::new(Server {
         data: args.data.clone(),
         programs: args.programs.clone(),
@@ -72,13 +72,13 @@ pub fn run(args: &Args) -> Result<()> {
         repositories: vec![args.repository()],
         connector: Default::default(),
     };
-    let holder = Sight {
-        holds: true,
+    let primary_view = ArchiveView {
+        is_holder: true,
         cluster_id: CLUSTER.to_owned(),
-        ..Sight::default()
+        ..ArchiveView::default()
     };
     let archive = Archive::start(config, Arc::clone(&source) as Arc<dyn BackupSource>, move || {
-        holder.clone()
+        primary_view.clone()
     });
     let _archive = archive.context("the archive does not start")?;
     println!("ready");
@@ -89,24 +89,24 @@ pub fn run(args: &Args) -> Result<()> {
         .build()?;
     // Each input line requests a backup with that ID.
     for line in std::io::stdin().lines() {
-        let said = match runtime.block_on(back_up(&args.repository(), &source, line?)) {
+        let output = match runtime.block_on(back_up(&args.repository(), &source, line?)) {
             Ok(()) => "done".to_owned(),
             Err(error) => format!("{error:#}").replace('\n', " "),
         };
-        println!("{said}");
+        println!("{output}");
     }
     Ok(())
 }
 
 /// Takes a backup as the agent does: streams the base backup into the repository, then waits until its WAL is archived.
 async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> Result<()> {
-    let said = |error: String| anyhow::anyhow!(error);
-    let facts = source.facts().await.map_err(said)?;
-    let line = Line::new(CLUSTER, facts.system_id);
+    let to_error = |error: String| anyhow::anyhow!(error);
+    let facts = source.facts().await.map_err(to_error)?;
+    let incarnation = IncarnationKey::new(CLUSTER, facts.system_id);
     let repository = Repository::open(repository).await?;
-    let facts = BackupFacts {
+    let facts = BackupIdentity {
         id,
-        line: line.clone(),
+        incarnation: incarnation.clone(),
         system_id: facts.system_id,
         node: CLUSTER.to_owned(),
         from_standby: facts.standby,
@@ -116,13 +116,13 @@ async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> 
         parent: None,
     };
     let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), facts).await?;
-    let mut stream = source.stream(None).await.map_err(said)?;
-    while let Some(piece) = stream.next().await.map_err(said)? {
-        writer.write(&piece).await?;
+    let mut stream = source.stream(None).await.map_err(to_error)?;
+    while let Some(chunk) = stream.next().await.map_err(to_error)? {
+        writer.write(&chunk).await?;
     }
     let entry = writer.finish(1).await?;
-    source.switch_wal().await.map_err(said)?;
-    while !entry.lacks(&inventory(&repository, &line).await?).is_empty() {
+    source.switch_wal().await.map_err(to_error)?;
+    while !entry.missing_wal(&inventory(&repository, &incarnation).await?).is_empty() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())
@@ -144,7 +144,7 @@ impl Server {
         Some(SystemId(u64::from_le_bytes(first)))
     }
 
-    async fn ask(&self, sql: &str) -> Result<String, String> {
+    async fn query(&self, sql: &str) -> Result<String, String> {
         let output = Command::new(self.programs.join("psql"))
             .args(["-X", "-A", "-t", "-d", "postgres", "-c", sql])
             .arg("-h")
@@ -165,7 +165,7 @@ impl Server {
 impl BackupSource for Server {
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
         Box::pin(async move {
-            let version = self.ask("SHOW server_version_num").await?;
+            let version = self.query("SHOW server_version_num").await?;
             Ok(SourceFacts {
                 new_tablespaces: false,
                 system_id: self.system_id().ok_or("it has no control file")?,
@@ -180,7 +180,7 @@ impl BackupSource for Server {
         })
     }
 
-    fn at_low_priority(&self, program: &str) -> std::process::Command {
+    fn low_priority_command(&self, program: &str) -> std::process::Command {
         let mut command = std::process::Command::new("nice");
         command.args(["-n", "19"]).arg(self.programs.join(program));
         command
@@ -191,22 +191,22 @@ impl BackupSource for Server {
     }
 
     fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
-        let wanted = Wanted {
+        let options = BaseBackupOptions {
             target: pg_client::Target::socket(&self.sockets, self.port, "postgres"),
             max_rate_kb,
         };
-        Box::pin(async move { Ok(Box::new(BaseBackupStream::begin(wanted, ())) as Box<dyn ArchiveStream>) })
+        Box::pin(async move { Ok(Box::new(BaseBackupStream::begin(options, ())) as Box<dyn ArchiveStream>) })
     }
 
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {
         Box::pin(async move {
-            let lsn = self.ask("SELECT pg_switch_wal()").await?;
+            let lsn = self.query("SELECT pg_switch_wal()").await?;
             lsn.parse().map_err(|_| format!("{lsn:?} is no position"))
         })
     }
 
     fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move { self.ask("CHECKPOINT").await.map(drop) })
+        Box::pin(async move { self.query("CHECKPOINT").await.map(drop) })
     }
 
     fn history_of(&self, _: TimelineId) -> Option<TimelineHistory> {

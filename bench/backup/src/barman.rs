@@ -1,9 +1,9 @@
 //! Runs Barman, backing up over the replication protocol. Barman has no archiver that compresses on the database host,
 //! so its WAL archiving is not measured.
 
-use crate::contestants::{Contestant, Helpers};
+use crate::tools::{BackupTool, HelperProcess};
 use crate::measure::Samples;
-use crate::server::{Ground, remove};
+use crate::server::{Workspace, remove};
 use anyhow::Result;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,16 +15,16 @@ pub struct Barman {
 
 impl Barman {
     /// Writes the configuration. Returns `None` if Barman is not installed.
-    pub fn new(ground: &Ground) -> Result<Option<Barman>> {
+    pub fn new(workspace: &Workspace) -> Result<Option<Barman>> {
         if Command::new("barman").arg("--version").output().is_err() {
             return Ok(None);
         }
-        let config = ground.path("barman.conf");
-        let place = |name: &str| ground.path(name).display().to_string();
+        let config = workspace.path("barman.conf");
+        let path_of = |name: &str| workspace.path(name).display().to_string();
         let server = format!(
             "host={} port={} user=postgres dbname=postgres",
-            place("sockets"),
-            ground.port
+            path_of("sockets"),
+            workspace.port
         );
         let text = format!(
             "[barman]\nbarman_user = {}\nbarman_home = {home}\nbarman_lock_directory = {home}\nlog_file = {}\nlog_level = WARNING\n\
@@ -32,10 +32,10 @@ impl Barman {
              backup_compression = zstd\nbackup_compression_level = 3\nbackup_compression_location = client\n\
              backup_compression_format = tar\narchiver = on\npath_prefix = {}\nimmediate_checkpoint = true\n\
              recovery_staging_path = {home}\n",
-            ground.user.name,
-            place("barman.log"),
-            ground.postgres.display(),
-            home = place("barman"),
+            workspace.user.name,
+            path_of("barman.log"),
+            workspace.postgres.display(),
+            home = path_of("barman"),
         );
         fs::write(&config, text)?;
         Ok(Some(Barman { config }))
@@ -48,7 +48,7 @@ impl Barman {
     }
 }
 
-impl Contestant for Barman {
+impl BackupTool for Barman {
     fn name(&self) -> &'static str {
         "Barman"
     }
@@ -57,44 +57,44 @@ impl Contestant for Barman {
         "barman"
     }
 
-    fn archive_command(&self, ground: &Ground) -> Result<String> {
-        let incoming = ground.path("barman/bench/incoming");
+    fn archive_command(&self, workspace: &Workspace) -> Result<String> {
+        let incoming = workspace.path("barman/bench/incoming");
         Ok(format!("cp %p {}/%f", incoming.display()))
     }
 
-    fn prepare(&self, ground: &Ground, _: &Path) -> Result<()> {
-        let home = ground.path("barman");
+    fn prepare(&self, workspace: &Workspace, _: &Path) -> Result<()> {
+        let home = workspace.path("barman");
         remove(&home)?;
-        for folder in [home.clone(), home.join("bench"), home.join("bench/incoming")] {
-            ground.user.make_dir(&folder)?;
+        for dir in [home.clone(), home.join("bench"), home.join("bench/incoming")] {
+            workspace.user.make_dir(&dir)?;
         }
         Ok(())
     }
 
-    fn begin(&self, _: &Ground, _: &Path) -> Result<Helpers> {
+    fn start_helper(&self, _: &Workspace, _: &Path) -> Result<HelperProcess> {
         Ok(None)
     }
 
-    fn end(&self, _: &Ground, _: Helpers, _: &'static str, _: &mut Samples) -> Result<()> {
+    fn stop_helper(&self, _: &Workspace, _: HelperProcess, _: &'static str, _: &mut Samples) -> Result<()> {
         Ok(())
     }
 
-    fn meet(&self, ground: &Ground) -> Result<()> {
+    fn after_server_start(&self, workspace: &Workspace) -> Result<()> {
         // Barman refuses to back up until it has received a WAL segment.
-        ground.run(
+        workspace.run(
             self.command()
                 .args(["switch-wal", "--force", "--archive", "bench"]),
         )?;
         Ok(())
     }
 
-    fn back_up(&self, ground: &Ground, _: &mut Helpers) -> Result<()> {
-        ground.run(self.command().args(["backup", "--wait", "bench"]))?;
+    fn back_up(&self, workspace: &Workspace, _: &mut HelperProcess) -> Result<()> {
+        workspace.run(self.command().args(["backup", "--wait", "bench"]))?;
         Ok(())
     }
 
-    fn restore(&self, ground: &Ground, into: &Path, _: &mut Samples) -> Result<()> {
-        ground.run(self.command().args(["recover", "bench", "latest"]).arg(into))?;
+    fn restore(&self, workspace: &Workspace, into: &Path, _: &mut Samples) -> Result<()> {
+        workspace.run(self.command().args(["recover", "bench", "latest"]).arg(into))?;
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
 //! Measures transaction latency and archiving delay while WAL is generated at a steady rate.
 
-use crate::contestants::{Contestant, PEAK_UNDER_LOAD};
+use crate::tools::{BackupTool, PEAK_MEMORY_UNDER_LOAD};
 use crate::measure::Samples;
-use crate::server::{Ground, NOTHING};
+use crate::server::{Workspace, NOTHING};
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,74 +10,74 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-const SEGMENTS_A_SECOND: u64 = 5;
+const SEGMENTS_PER_SECOND: u64 = 5;
 /// The fraction of the server's maximum transaction rate to apply.
-const SHARE: f64 = 0.6;
+const LOAD_FRACTION: f64 = 0.6;
 /// How often to list the segments that are waiting to be archived.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const CLIENTS: [&str; 4] = ["-c", "4", "-j", "1"];
 
 /// A workload that is identical for every tool.
 pub struct Load {
     seconds: u32,
-    transactions_a_second: f64,
+    transactions_per_second: f64,
 }
 
 impl Load {
     /// Measures the server's maximum transaction rate and derives the workload from it.
-    pub fn find(ground: &Ground, seconds: u32) -> Result<Load> {
-        let data = ground.without_backlog("true")?;
-        ground.start(&data)?;
-        let pgbench = ground.run(
-            ground
+    pub fn calibrate(workspace: &Workspace, seconds: u32) -> Result<Load> {
+        let data = workspace.without_backlog("true")?;
+        workspace.start(&data)?;
+        let pgbench = workspace.run(
+            workspace
                 .client("pgbench")
                 .args(CLIENTS)
                 .args(["-n", "-T", "10", "postgres"]),
         );
-        ground.stop(&data)?;
-        let said = pgbench?;
-        let rate = said.lines().find_map(|line| line.strip_prefix("tps = "));
+        workspace.stop(&data)?;
+        let output = pgbench?;
+        let rate = output.lines().find_map(|line| line.strip_prefix("tps = "));
         let rate: f64 = rate
             .and_then(|rest| rest.split(' ').next()?.parse().ok())
-            .with_context(|| format!("pgbench says {said}"))?;
+            .with_context(|| format!("pgbench says {output}"))?;
         Ok(Load {
             seconds,
-            transactions_a_second: (rate * SHARE).round(),
+            transactions_per_second: (rate * LOAD_FRACTION).round(),
         })
     }
 
     /// Runs the workload with an `archive_command` that does nothing.
-    pub fn on_nobody(&self, ground: &Ground, samples: &mut Samples) -> Result<()> {
-        let data = ground.without_backlog("true")?;
-        self.put(ground, &data, NOTHING, samples)
+    pub fn run_baseline(&self, workspace: &Workspace, samples: &mut Samples) -> Result<()> {
+        let data = workspace.without_backlog("true")?;
+        self.run_and_record(workspace, &data, NOTHING, samples)
     }
 
-    pub fn on(&self, ground: &Ground, contestant: &dyn Contestant, samples: &mut Samples) -> Result<()> {
-        ground.begin_without_backlog(contestant)?;
-        let data = ground.path("data");
-        let helpers = contestant.begin(ground, &data)?;
-        let put = self.put(ground, &data, contestant.name(), samples);
-        contestant.end(ground, helpers, PEAK_UNDER_LOAD, samples)?;
-        put
+    pub fn run_with_tool(&self, workspace: &Workspace, tool: &dyn BackupTool, samples: &mut Samples) -> Result<()> {
+        workspace.prepare_without_backlog(tool)?;
+        let data = workspace.path("data");
+        let helper = tool.start_helper(workspace, &data)?;
+        let result = self.run_and_record(workspace, &data, tool.name(), samples);
+        tool.stop_helper(workspace, helper, PEAK_MEMORY_UNDER_LOAD, samples)?;
+        result
     }
 
-    fn put(&self, ground: &Ground, data: &Path, name: &'static str, samples: &mut Samples) -> Result<()> {
-        ground.start(data)?;
-        let felt = self.felt(ground, data);
-        ground.stop(data)?;
-        let (transactions, waits) = felt?;
+    fn run_and_record(&self, workspace: &Workspace, data: &Path, name: &'static str, samples: &mut Samples) -> Result<()> {
+        workspace.start(data)?;
+        let latencies = self.measure_latencies(workspace, data);
+        workspace.stop(data)?;
+        let (transactions, archive_delays) = latencies?;
         samples.add("transaction under load, p99 ms", name, p99(transactions)?);
-        samples.add("a segment waits, p99 ms", name, p99(waits)?);
+        samples.add("a segment waits, p99 ms", name, p99(archive_delays)?);
         Ok(())
     }
 
     /// Returns the latency of each transaction and the archiving delay of each segment, in milliseconds.
-    fn felt(&self, ground: &Ground, data: &Path) -> Result<(Vec<f64>, Vec<f64>)> {
-        let logs = ground.path("transactions");
+    fn measure_latencies(&self, workspace: &Workspace, data: &Path) -> Result<(Vec<f64>, Vec<f64>)> {
+        let logs = workspace.path("transactions");
         crate::server::remove(&logs)?;
-        ground.user.make_dir(&logs)?;
+        workspace.user.make_dir(&logs)?;
         // Use real table pages as the payload, so that it compresses like ordinary WAL.
-        let wal = ground.path("wal.sql");
+        let wal = workspace.path("wal.sql");
         fs::write(
             &wal,
             "\\set at random(0, 100)\n\
@@ -85,12 +85,12 @@ impl Load {
              pg_read_binary_file(pg_relation_filepath('pgbench_accounts'), :at * 1048576, 16777216));\n",
         )?;
         let seconds = self.seconds.to_string();
-        let mut writer = ground.client("pgbench");
+        let mut writer = workspace.client("pgbench");
         writer
-            .args(["-n", "-T", &seconds, "-R", &SEGMENTS_A_SECOND.to_string(), "-f"])
+            .args(["-n", "-T", &seconds, "-R", &SEGMENTS_PER_SECOND.to_string(), "-f"])
             .arg(&wal)
             .arg("postgres");
-        let mut clients = ground.client("pgbench");
+        let mut clients = workspace.client("pgbench");
         clients
             .args(CLIENTS)
             .args([
@@ -98,7 +98,7 @@ impl Load {
                 "-T",
                 &seconds,
                 "-R",
-                &self.transactions_a_second.to_string(),
+                &self.transactions_per_second.to_string(),
                 "-l",
             ])
             .arg(format!("--log-prefix={}", logs.join("log").display()))
@@ -106,33 +106,33 @@ impl Load {
         let mut running = Vec::new();
         for command in [&mut writer, &mut clients] {
             command.stdout(Stdio::null()).stderr(Stdio::null());
-            running.push(ground.as_user(command).spawn()?);
+            running.push(workspace.as_user(command).spawn()?);
         }
-        let mut queue = Queue::default();
+        let mut queue = ReadySegments::default();
         for child in &mut running {
             let status = loop {
-                queue.look(data);
+                queue.poll(data);
                 if let Some(status) = child.try_wait()? {
                     break status;
                 }
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
             };
             ensure!(status.success(), "pgbench: {status}");
         }
-        Ok((transactions(&logs)?, queue.waited))
+        Ok((transaction_latencies(&logs)?, queue.delays_ms))
     }
 }
 
 /// The segments that are waiting to be archived, and since when.
 #[derive(Default)]
-struct Queue {
+struct ReadySegments {
     waiting: BTreeMap<String, Instant>,
     /// The delays of the segments that have been archived, in milliseconds.
-    waited: Vec<f64>,
+    delays_ms: Vec<f64>,
 }
 
-impl Queue {
-    fn look(&mut self, data: &Path) {
+impl ReadySegments {
+    fn poll(&mut self, data: &Path) {
         let entries = fs::read_dir(data.join("pg_wal/archive_status"))
             .into_iter()
             .flatten()
@@ -141,11 +141,11 @@ impl Queue {
             .filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".ready")?.to_owned()))
             .collect();
         let now = Instant::now();
-        let waited = &mut self.waited;
+        let delays_ms = &mut self.delays_ms;
         self.waiting.retain(|name, since| {
             let waits = ready.contains(name);
             if !waits {
-                waited.push((now - *since).as_secs_f64() * 1000.0);
+                delays_ms.push((now - *since).as_secs_f64() * 1000.0);
             }
             waits
         });
@@ -156,7 +156,7 @@ impl Queue {
 }
 
 /// Reads the latencies in milliseconds from pgbench's logs, whose format is `client number microseconds ...`.
-fn transactions(logs: &Path) -> Result<Vec<f64>> {
+fn transaction_latencies(logs: &Path) -> Result<Vec<f64>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(logs)? {
         let text = fs::read_to_string(entry?.path())?;

@@ -8,7 +8,7 @@
 
 mod archiver;
 mod barman;
-mod contestants;
+mod tools;
 mod load;
 mod measure;
 mod report;
@@ -17,10 +17,10 @@ mod server;
 use anyhow::{Context, Result, bail};
 use barman::Barman;
 use clap::{Parser, Subcommand};
-use contestants::{Contestant, PgBackRest, Pgctl};
+use tools::{BackupTool, PgBackRest, Pgctl};
 use load::Load;
 use measure::Samples;
-use server::Ground;
+use server::Workspace;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -64,11 +64,11 @@ enum Role {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let done = match &args.role {
-        Some(Role::Archiver(own)) => archiver::run(own),
+    let result = match &args.role {
+        Some(Role::Archiver(archiver_args)) => archiver::run(archiver_args),
         None => compare(&args),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bench-backup: {error:?}");
@@ -90,62 +90,62 @@ fn compare(args: &Args) -> Result<()> {
         bail!("pgbackrest is not installed: scripts/install-deps bench-backup");
     }
     measure::adopt_orphans()?;
-    let conditions = report::Conditions::here(&postgres, args);
-    let ground = Ground::prepare(&args.dir, &postgres, args.segments, args.scale)?;
+    let conditions = report::Conditions::detect(&postgres, args);
+    let workspace = Workspace::prepare(&args.dir, &postgres, args.segments, args.scale)?;
     eprintln!(
         "{} segments wait, {} MB of data",
-        ground.segments,
-        ground.data_bytes >> 20
+        workspace.segments,
+        workspace.data_bytes >> 20
     );
     let mut samples = Samples::default();
     let load = (args.load_seconds > 0)
-        .then(|| Load::find(&ground, args.load_seconds))
+        .then(|| Load::calibrate(&workspace, args.load_seconds))
         .transpose()?;
     for round in 1..=args.rounds {
-        eprintln!("== round {round} of {}, load {}", args.rounds, measure::load());
-        ground.drain_nothing(&mut samples).context("an empty drain")?;
-        ground.drain_floor(&mut samples).context("the archiver's floor")?;
+        eprintln!("== round {round} of {}, load {}", args.rounds, measure::load_average());
+        workspace.drain_baseline(&mut samples).context("an empty drain")?;
+        workspace.drain_floor(&mut samples).context("the archiver's floor")?;
         if let Some(load) = &load {
-            load.on_nobody(&ground, &mut samples).context("load")?;
+            load.run_baseline(&workspace, &mut samples).context("load")?;
         }
-        let secrecy: &[bool] = if args.plain_only { &[false] } else { &[false, true] };
+        let encryption_modes: &[bool] = if args.plain_only { &[false] } else { &[false, true] };
         // Alternate the order, because one tool's pending disk writes can slow down the next.
-        let ours_first = round % 2 == 1;
-        let turns = secrecy
+        let pgctl_first = round % 2 == 1;
+        let runs = encryption_modes
             .iter()
-            .flat_map(|it| [(*it, ours_first), (*it, !ours_first)]);
-        for (encrypted, is_ours) in turns {
+            .flat_map(|it| [(*it, pgctl_first), (*it, !pgctl_first)]);
+        for (encrypted, is_pgctl) in runs {
             // Each constructor writes the tool's configuration file.
-            let contestant: Box<dyn Contestant> = if is_ours {
-                Box::new(Pgctl::new(&ground, encrypted)?)
+            let tool: Box<dyn BackupTool> = if is_pgctl {
+                Box::new(Pgctl::new(&workspace, encrypted)?)
             } else {
-                Box::new(PgBackRest::new(&ground, encrypted)?)
+                Box::new(PgBackRest::new(&workspace, encrypted)?)
             };
-            let name = contestant.name();
+            let name = tool.name();
             eprintln!("   {name}: drain");
-            ground
-                .drain(contestant.as_ref(), &mut samples)
+            workspace
+                .drain(tool.as_ref(), &mut samples)
                 .with_context(|| format!("{name}: drain"))?;
             eprintln!("   {name}: backup and restore");
-            ground
-                .back_up_and_restore(contestant.as_ref(), &mut samples)
+            workspace
+                .back_up_and_restore(tool.as_ref(), &mut samples)
                 .with_context(|| format!("{name}: backup and restore"))?;
             if let Some(load) = load.as_ref().filter(|_| !encrypted) {
                 eprintln!("   {name}: load");
-                load.on(&ground, contestant.as_ref(), &mut samples)
+                load.run_with_tool(&workspace, tool.as_ref(), &mut samples)
                     .with_context(|| format!("{name}: load"))?;
             }
         }
-        if let Some(barman) = Barman::new(&ground)? {
+        if let Some(barman) = Barman::new(&workspace)? {
             eprintln!("   Barman: backup and restore");
-            ground.begin_without_backlog(&barman).context("Barman")?;
-            ground
+            workspace.prepare_without_backlog(&barman).context("Barman")?;
+            workspace
                 .back_up_and_restore(&barman, &mut samples)
                 .context("Barman: backup and restore")?;
         }
-        ground.plain_copy(&mut samples).context("pg_basebackup")?;
+        workspace.measure_pg_basebackup(&mut samples).context("pg_basebackup")?;
         // Write after each round, so that a later failure does not lose the results.
-        report::write(&args.out, &conditions, &ground, &samples)?;
+        report::write(&args.out, &conditions, &workspace, &samples)?;
     }
     report::print(&samples);
     Ok(())

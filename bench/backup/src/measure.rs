@@ -10,25 +10,25 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// How often to check the archive backlog.
-const LOOK: Duration = Duration::from_millis(5);
-const DRAIN_WITHIN: Duration = Duration::from_secs(1800);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// One value per round, keyed by metric and tool.
 #[derive(Debug, Default)]
 pub struct Samples {
-    pub figures: BTreeMap<(&'static str, &'static str), Vec<f64>>,
+    pub values: BTreeMap<(&'static str, &'static str), Vec<f64>>,
 }
 
 impl Samples {
-    pub fn add(&mut self, measure: &'static str, contestant: &'static str, figure: f64) {
-        self.figures
-            .entry((measure, contestant))
+    pub fn add(&mut self, metric: &'static str, tool: &'static str, value: f64) {
+        self.values
+            .entry((metric, tool))
             .or_default()
-            .push(figure);
+            .push(value);
     }
 
-    pub fn median(&self, measure: &'static str, contestant: &'static str) -> Option<f64> {
-        let mut all = self.figures.get(&(measure, contestant))?.clone();
+    pub fn median(&self, metric: &'static str, tool: &'static str) -> Option<f64> {
+        let mut all = self.values.get(&(metric, tool))?.clone();
         all.sort_by(f64::total_cmp);
         let middle = all.len() / 2;
         Some(if all.len().is_multiple_of(2) {
@@ -63,7 +63,7 @@ pub fn user_seconds() -> Result<f64> {
 }
 
 /// Returns the one-minute load average.
-pub fn load() -> f64 {
+pub fn load_average() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ')
         .next()
@@ -72,7 +72,7 @@ pub fn load() -> f64 {
 }
 
 /// Counts the files that are waiting to be archived.
-pub fn waiting(data: &Path) -> u64 {
+pub fn ready_count(data: &Path) -> u64 {
     let entries = fs::read_dir(data.join("pg_wal/archive_status"))
         .into_iter()
         .flatten()
@@ -82,20 +82,20 @@ pub fn waiting(data: &Path) -> u64 {
 }
 
 /// Waits until the backlog of `all` files is archived, and returns the rate in segments per second. Timing starts at
-/// the first observed progress, or at `begun` if none was observed before the end.
-pub fn drained(data: &Path, all: u64, begun: Instant) -> Result<f64> {
+/// the first observed progress, or at `started` if none was observed before the end.
+pub fn drain_rate(data: &Path, all: u64, started: Instant) -> Result<f64> {
     let mut first = None;
     loop {
-        let left = waiting(data);
-        if left == 0 {
-            let (since, then) = first.unwrap_or((begun, all));
-            return Ok(then as f64 / since.elapsed().as_secs_f64());
+        let remaining = ready_count(data);
+        if remaining == 0 {
+            let (since, initial_count) = first.unwrap_or((started, all));
+            return Ok(initial_count as f64 / since.elapsed().as_secs_f64());
         }
-        if left < all && first.is_none() {
-            first = Some((Instant::now(), left));
+        if remaining < all && first.is_none() {
+            first = Some((Instant::now(), remaining));
         }
-        anyhow::ensure!(begun.elapsed() < DRAIN_WITHIN, "{left} of {all} files still wait");
-        std::thread::sleep(LOOK);
+        anyhow::ensure!(started.elapsed() < DRAIN_TIMEOUT, "{remaining} of {all} files still wait");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Writes the results as JSON and prints them as a table.
 
-use crate::contestants::{PGBACKREST, PGBACKREST_ENCRYPTED, PGCTL, PGCTL_ENCRYPTED};
-use crate::measure::{Samples, load};
-use crate::server::{FLOOR, Ground, NOTHING};
+use crate::tools::{PGBACKREST, PGBACKREST_ENCRYPTED, PGCTL, PGCTL_ENCRYPTED};
+use crate::measure::{Samples, load_average};
+use crate::server::{FLOOR, Workspace, NOTHING};
 use anyhow::{Context, Result};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ pub struct Conditions {
 }
 
 impl Conditions {
-    pub fn here(postgres: &Path, args: &crate::Args) -> Conditions {
+    pub fn detect(postgres: &Path, args: &crate::Args) -> Conditions {
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let model = cpuinfo
             .lines()
@@ -33,7 +33,7 @@ impl Conditions {
         Conditions {
             processor: model.map_or("unknown".to_owned(), |(_, name)| name.to_owned()),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
-            load_at_start: load(),
+            load_at_start: load_average(),
             postgres: version(&postgres.join("postgres"), "--version"),
             pgbackrest: version(Path::new("pgbackrest"), "version"),
             barman: version(Path::new("barman"), "--version"),
@@ -44,71 +44,71 @@ impl Conditions {
 }
 
 fn version(program: &Path, argument: &str) -> String {
-    let said = Command::new(program).arg(argument).output();
-    let said = said.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    let output = Command::new(program).arg(argument).output();
+    let said = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
     said.unwrap_or_else(|_| "unknown".to_owned())
 }
 
 /// Returns pgctl's results divided by those of the other tools. Above 1 is better for throughput, and below 1 is better
 /// for CPU time.
 fn ratios(samples: &Samples) -> Value {
-    let by = |measure, ours, theirs| Some(samples.median(measure, ours)? / samples.median(measure, theirs)?);
-    let own_time = |name| {
+    let ratio = |measure, ours, theirs| Some(samples.median(measure, ours)? / samples.median(measure, theirs)?);
+    let net_cpu_time = |name| {
         let measure = "user time a segment, ms";
         Some(samples.median(measure, name)? - samples.median(measure, NOTHING)?)
     };
-    let cpu = || Some(own_time(PGCTL)? / own_time(PGBACKREST)?);
+    let cpu = || Some(net_cpu_time(PGCTL)? / net_cpu_time(PGBACKREST)?);
     let floor = samples
         .median("drain, segments a second", FLOOR)
         .map(|rate: f64| 1000.0 / rate);
     json!({
-        "drain_ratio": by("drain, segments a second", PGCTL, PGBACKREST),
+        "drain_ratio": ratio("drain, segments a second", PGCTL, PGBACKREST),
         "cpu_ratio": cpu(),
-        "backup_ratio": by("backup, MB a second", PGCTL, PGBACKREST),
-        "restore_ratio": by("restore, MB a second", PGCTL, PGBACKREST),
-        "backup_by_pg_basebackup": by("backup, MB a second", PGCTL, crate::server::PLAIN),
-        "encrypted_drain_ratio": by("drain, segments a second", PGCTL_ENCRYPTED, PGBACKREST_ENCRYPTED),
-        "encrypted_backup_ratio": by("backup, MB a second", PGCTL_ENCRYPTED, PGBACKREST_ENCRYPTED),
-        "encrypted_restore_ratio": by("restore, MB a second", PGCTL_ENCRYPTED, PGBACKREST_ENCRYPTED),
-        "backup_by_barman": by("backup, MB a second", PGCTL, "Barman"),
-        "restore_by_barman": by("restore, MB a second", PGCTL, "Barman"),
+        "backup_ratio": ratio("backup, MB a second", PGCTL, PGBACKREST),
+        "restore_ratio": ratio("restore, MB a second", PGCTL, PGBACKREST),
+        "backup_by_pg_basebackup": ratio("backup, MB a second", PGCTL, crate::server::PLAIN),
+        "encrypted_drain_ratio": ratio("drain, segments a second", PGCTL_ENCRYPTED, PGBACKREST_ENCRYPTED),
+        "encrypted_backup_ratio": ratio("backup, MB a second", PGCTL_ENCRYPTED, PGBACKREST_ENCRYPTED),
+        "encrypted_restore_ratio": ratio("restore, MB a second", PGCTL_ENCRYPTED, PGBACKREST_ENCRYPTED),
+        "backup_by_barman": ratio("backup, MB a second", PGCTL, "Barman"),
+        "restore_by_barman": ratio("restore, MB a second", PGCTL, "Barman"),
         "floor_ms_per_segment": floor,
     })
 }
 
-pub fn write(file: &Path, conditions: &Conditions, ground: &Ground, samples: &Samples) -> Result<()> {
+pub fn write(file: &Path, conditions: &Conditions, workspace: &Workspace, samples: &Samples) -> Result<()> {
     let figures: Vec<Value> = samples
-        .figures
+        .values
         .iter()
-        .map(|((measure, contestant), all)| {
+        .map(|((measure, tool), all)| {
             json!({
                 "measure": measure,
-                "contestant": contestant,
-                "median": samples.median(measure, contestant),
+                "contestant": tool,
+                "median": samples.median(measure, tool),
                 "all": all,
             })
         })
         .collect();
-    let mut whole = json!({
+    let mut report = json!({
         "conditions": conditions,
-        "segments": ground.segments,
-        "data_bytes": ground.data_bytes,
+        "segments": workspace.segments,
+        "data_bytes": workspace.data_bytes,
         "figures": figures,
     });
-    if let (Value::Object(whole), Value::Object(ratios)) = (&mut whole, ratios(samples)) {
-        whole.extend(ratios);
+    if let (Value::Object(report), Value::Object(ratios)) = (&mut report, ratios(samples)) {
+        report.extend(ratios);
     }
     if let Some(dir) = file.parent() {
         fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     }
-    let text = serde_json::to_string_pretty(&whole)?;
+    let text = serde_json::to_string_pretty(&report)?;
     fs::write(file, text + "\n").with_context(|| format!("cannot write {}", file.display()))
 }
 
 pub fn print(samples: &Samples) {
-    for (measure, contestant) in samples.figures.keys() {
-        if let Some(median) = samples.median(measure, contestant) {
-            println!("{measure:32} {contestant:14} {median:10.1}");
+    for (measure, tool) in samples.values.keys() {
+        if let Some(median) = samples.median(measure, tool) {
+            println!("{measure:32} {tool:14} {median:10.1}");
         }
     }
     if let Value::Object(ratios) = ratios(samples) {

@@ -1,8 +1,8 @@
 //! The benchmark server. It is created once, and every tool starts from an identical copy.
 
 use crate::archiver::socket;
-use crate::contestants::{Contestant, PEAK_OF_A_BACKUP, PEAK_OF_A_DRAIN};
-use crate::measure::{self, Samples, drained, user_seconds, waiting};
+use crate::tools::{BackupTool, PEAK_MEMORY_BACKUP, PEAK_MEMORY_DRAIN};
+use crate::measure::{self, Samples, drain_rate, user_seconds, ready_count};
 use anyhow::{Context, Result, bail, ensure};
 use lab::OsUser;
 use std::fs;
@@ -33,7 +33,7 @@ logging_collector = off
 ";
 
 /// A temporary directory with the template server, its working copy and the repositories.
-pub struct Ground {
+pub struct Workspace {
     dir: tempfile::TempDir,
     pub postgres: PathBuf,
     pub user: OsUser,
@@ -42,15 +42,15 @@ pub struct Ground {
     pub data_bytes: u64,
 }
 
-impl Ground {
+impl Workspace {
     /// Creates a server with a backlog of `segments` unarchived WAL segments, then stops it.
-    pub fn prepare(below: &Path, postgres: &Path, segments: u64, scale: u32) -> Result<Ground> {
+    pub fn prepare(parent_dir: &Path, postgres: &Path, segments: u64, scale: u32) -> Result<Workspace> {
         let user = OsUser::for_servers()?;
         let dir = tempfile::Builder::new()
             .prefix("pgctl-bench-")
-            .tempdir_in(below)?;
+            .tempdir_in(parent_dir)?;
         user.make_dir(dir.path())?;
-        let mut ground = Ground {
+        let mut workspace = Workspace {
             dir,
             postgres: postgres.to_owned(),
             user,
@@ -58,51 +58,51 @@ impl Ground {
             segments: 0,
             data_bytes: 0,
         };
-        ground.user.make_dir(&ground.path("sockets"))?;
-        let (base, sockets) = (ground.path("base"), ground.path("sockets"));
-        ground.run(
+        workspace.user.make_dir(&workspace.path("sockets"))?;
+        let (base, sockets) = (workspace.path("base"), workspace.path("sockets"));
+        workspace.run(
             Command::new(postgres.join("initdb"))
                 .args(["-A", "trust", "-k", "-U", "postgres", "-D"])
                 .arg(&base),
         )?;
-        let own = format!(
+        let settings = format!(
             "{SETTINGS}unix_socket_directories = '{}'\nport = {}\n",
             sockets.display(),
-            ground.port
+            workspace.port
         );
-        ground.configure(&base, &own)?;
-        ground.start(&base)?;
-        let made = (|| {
+        workspace.configure(&base, &settings)?;
+        workspace.start(&base)?;
+        let populated = (|| {
             // Generate a realistic mix of WAL: a bulk load, small transactions and index builds.
-            ground.run(
-                ground
+            workspace.run(
+                workspace
                     .client("pgbench")
                     .args(["-q", "-i", "-s", &scale.to_string(), "postgres"]),
             )?;
-            while waiting(&base) < segments {
-                ground.run(
-                    ground
+            while ready_count(&base) < segments {
+                workspace.run(
+                    workspace
                         .client("pgbench")
                         .args(["-c", "4", "-j", "2", "-T", "5", "-n", "postgres"]),
                 )?;
                 let sql =
                     "CREATE INDEX CONCURRENTLY IF NOT EXISTS bench_index ON pgbench_accounts (bid, abalance);
                     REINDEX INDEX bench_index; SELECT pg_switch_wal()";
-                for one in sql.split(';') {
-                    ground.run(
-                        ground
+                for statement in sql.split(';') {
+                    workspace.run(
+                        workspace
                             .client("psql")
-                            .args(["-X", "-q", "-d", "postgres", "-c", one]),
+                            .args(["-X", "-q", "-d", "postgres", "-c", statement]),
                     )?;
                 }
             }
             Ok(())
         })();
-        ground.stop(&base)?;
-        made.and(Ok::<_, anyhow::Error>(()))?;
-        ground.segments = waiting(&base);
-        ground.data_bytes = bytes_of(&base)? - bytes_of(&base.join("pg_wal"))?;
-        Ok(ground)
+        workspace.stop(&base)?;
+        populated.and(Ok::<_, anyhow::Error>(()))?;
+        workspace.segments = ready_count(&base);
+        workspace.data_bytes = dir_size(&base)? - dir_size(&base.join("pg_wal"))?;
+        Ok(workspace)
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -191,18 +191,18 @@ impl Ground {
     }
 
     /// Returns a new copy of the template server with the given `archive_command`.
-    fn fresh(&self, archive_command: &str) -> Result<PathBuf> {
+    fn fresh_copy(&self, archive_command: &str) -> Result<PathBuf> {
         let data = self.path("data");
         remove(&data)?;
         self.run(Command::new("cp").arg("-a").arg(self.path("base")).arg(&data))?;
-        self.configure(&data, &setting(archive_command))?;
+        self.configure(&data, &archive_command_setting(archive_command))?;
         nix::unistd::sync();
         Ok(data)
     }
 
     /// Measures the server's own overhead, with an `archive_command` that does nothing.
-    pub fn drain_nothing(&self, samples: &mut Samples) -> Result<()> {
-        let data = self.fresh("true")?;
+    pub fn drain_baseline(&self, samples: &mut Samples) -> Result<()> {
+        let data = self.fresh_copy("true")?;
         self.measured_drain(&data, NOTHING, samples)
     }
 
@@ -222,22 +222,22 @@ impl Ground {
                 }
             }
         });
-        let data = self.fresh(&self.push_command()?)?;
+        let data = self.fresh_copy(&self.push_command()?)?;
         self.measured_drain(&data, FLOOR, samples)?;
         remove(&path)
     }
 
     pub fn push_command(&self) -> Result<String> {
-        let helper = lab::binaries::ours("pgctl-wal")?;
+        let helper = lab::binaries::pgctl_binary("pgctl-wal")?;
         let socket = socket(&self.path("sockets"));
         Ok(format!("'{}' '{}' push %p", helper.display(), socket.display()))
     }
 
     fn measured_drain(&self, data: &Path, name: &'static str, samples: &mut Samples) -> Result<()> {
         let before = user_seconds()?;
-        let (all, begun) = (waiting(data), Instant::now());
+        let (all, started) = (ready_count(data), Instant::now());
         self.start(data)?;
-        let rate = drained(data, all, begun);
+        let rate = drain_rate(data, all, started);
         self.stop(data)?;
         samples.add("drain, segments a second", name, rate?);
         let user = user_seconds()? - before;
@@ -249,24 +249,24 @@ impl Ground {
         Ok(())
     }
 
-    pub fn drain(&self, contestant: &dyn Contestant, samples: &mut Samples) -> Result<()> {
-        let data = self.fresh(&contestant.archive_command(self)?)?;
-        contestant.prepare(self, &data)?;
+    pub fn drain(&self, tool: &dyn BackupTool, samples: &mut Samples) -> Result<()> {
+        let data = self.fresh_copy(&tool.archive_command(self)?)?;
+        tool.prepare(self, &data)?;
         nix::unistd::sync();
         let before = user_seconds()?;
-        let helpers = contestant.begin(self, &data)?;
-        let (all, begun) = (waiting(&data), Instant::now());
+        let helper = tool.start_helper(self, &data)?;
+        let (all, started) = (ready_count(&data), Instant::now());
         self.start(&data)?;
-        let rate = drained(&data, all, begun);
+        let rate = drain_rate(&data, all, started);
         self.stop(&data)?;
-        contestant.end(self, helpers, PEAK_OF_A_DRAIN, samples)?;
-        samples.add("drain, segments a second", contestant.name(), rate?);
-        let stored = bytes_of(&self.path(contestant.repository()))?;
-        samples.add("archived WAL, MB", contestant.name(), stored as f64 / 1e6);
+        tool.stop_helper(self, helper, PEAK_MEMORY_DRAIN, samples)?;
+        samples.add("drain, segments a second", tool.name(), rate?);
+        let stored = dir_size(&self.path(tool.repository()))?;
+        samples.add("archived WAL, MB", tool.name(), stored as f64 / 1e6);
         let user = user_seconds()? - before;
         samples.add(
             "user time a segment, ms",
-            contestant.name(),
+            tool.name(),
             user * 1000.0 / self.segments as f64,
         );
         Ok(())
@@ -274,55 +274,55 @@ impl Ground {
 
     /// Returns a copy of the server with no archive backlog.
     pub fn without_backlog(&self, archive_command: &str) -> Result<PathBuf> {
-        let data = self.fresh("true")?;
+        let data = self.fresh_copy("true")?;
         self.start(&data)?;
-        let drained = drained(&data, waiting(&data), Instant::now());
+        let drained = drain_rate(&data, ready_count(&data), Instant::now());
         self.stop(&data)?;
         drained?;
-        self.configure(&data, &setting(archive_command))?;
+        self.configure(&data, &archive_command_setting(archive_command))?;
         Ok(data)
     }
 
     /// Prepares a server and a repository for a tool without measuring a drain first.
-    pub fn begin_without_backlog(&self, contestant: &dyn Contestant) -> Result<()> {
-        let data = self.without_backlog(&contestant.archive_command(self)?)?;
-        contestant.prepare(self, &data)
+    pub fn prepare_without_backlog(&self, tool: &dyn BackupTool) -> Result<()> {
+        let data = self.without_backlog(&tool.archive_command(self)?)?;
+        tool.prepare(self, &data)
     }
 
     /// Backs up and restores the server that this tool has just archived.
-    pub fn back_up_and_restore(&self, contestant: &dyn Contestant, samples: &mut Samples) -> Result<()> {
+    pub fn back_up_and_restore(&self, tool: &dyn BackupTool, samples: &mut Samples) -> Result<()> {
         let data = self.path("data");
-        let mut helpers = contestant.begin(self, &data)?;
+        let mut helper = tool.start_helper(self, &data)?;
         self.start(&data)?;
-        contestant.meet(self)?;
+        tool.after_server_start(self)?;
         nix::unistd::sync();
-        let begun = Instant::now();
-        let backed_up = contestant.back_up(self, &mut helpers);
-        let took = begun.elapsed();
+        let started = Instant::now();
+        let backed_up = tool.back_up(self, &mut helper);
+        let took = started.elapsed();
         self.stop(&data)?;
-        contestant.end(self, helpers, PEAK_OF_A_BACKUP, samples)?;
+        tool.stop_helper(self, helper, PEAK_MEMORY_BACKUP, samples)?;
         backed_up?;
-        self.speed(
+        self.record_throughput(
             samples,
             "backup, MB a second",
-            contestant.name(),
+            tool.name(),
             took.as_secs_f64(),
         );
         let into = self.path("restored");
         remove(&into)?;
         remove(&data)?;
         nix::unistd::sync();
-        let begun = Instant::now();
-        contestant.restore(self, &into, samples)?;
+        let started = Instant::now();
+        tool.restore(self, &into, samples)?;
         // Include a sync in the time, so that a tool that does not flush gains no advantage.
         nix::unistd::sync();
-        self.speed(
+        self.record_throughput(
             samples,
             "restore, MB a second",
-            contestant.name(),
-            begun.elapsed().as_secs_f64(),
+            tool.name(),
+            started.elapsed().as_secs_f64(),
         );
-        let restored = bytes_of(&into)?;
+        let restored = dir_size(&into)?;
         ensure!(
             restored > self.data_bytes / 10 * 9,
             "only {restored} bytes were restored"
@@ -331,13 +331,13 @@ impl Ground {
     }
 
     /// Measures `pg_basebackup` with client-side compression, for comparison.
-    pub fn plain_copy(&self, samples: &mut Samples) -> Result<()> {
-        let data = self.fresh("true")?;
+    pub fn measure_pg_basebackup(&self, samples: &mut Samples) -> Result<()> {
+        let data = self.fresh_copy("true")?;
         let into = self.path("copied");
         remove(&into)?;
         self.start(&data)?;
         nix::unistd::sync();
-        let begun = Instant::now();
+        let started = Instant::now();
         let copied = self.run(
             Command::new(self.postgres.join("pg_basebackup"))
                 .args([
@@ -356,20 +356,20 @@ impl Ground {
                 .arg(self.path("sockets"))
                 .args(["-p", &self.port.to_string(), "-U", "postgres"]),
         );
-        let took = begun.elapsed();
+        let took = started.elapsed();
         self.stop(&data)?;
         copied?;
-        self.speed(samples, "backup, MB a second", PLAIN, took.as_secs_f64());
+        self.record_throughput(samples, "backup, MB a second", PLAIN, took.as_secs_f64());
         remove(&into)
     }
 
-    fn speed(&self, samples: &mut Samples, measure: &'static str, name: &'static str, seconds: f64) {
+    fn record_throughput(&self, samples: &mut Samples, measure: &'static str, name: &'static str, seconds: f64) {
         samples.add(measure, name, self.data_bytes as f64 / 1e6 / seconds);
         measure::reap();
     }
 }
 
-fn setting(archive_command: &str) -> String {
+fn archive_command_setting(archive_command: &str) -> String {
     format!("archive_command = '{}'\n", archive_command.replace('\'', "''"))
 }
 
@@ -387,15 +387,15 @@ pub fn remove(path: &Path) -> Result<()> {
     }
 }
 
-fn bytes_of(folder: &Path) -> Result<u64> {
+fn dir_size(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
-    for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+    for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let entry = entry?;
-        let about = entry.metadata()?;
-        bytes += if about.is_dir() {
-            bytes_of(&entry.path())?
+        let metadata = entry.metadata()?;
+        bytes += if metadata.is_dir() {
+            dir_size(&entry.path())?
         } else {
-            about.len()
+            metadata.len()
         };
     }
     Ok(bytes)

@@ -3,9 +3,9 @@
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::proof;
+use crate::credentials;
 use crate::session::{Client, Intent, Session};
-use crate::wall_time::{lasting, now_ms, utc};
+use crate::wall_time::{parse_duration, now_ms, utc};
 use clap::{Subcommand, ValueEnum};
 use proto::control::{ChangeAccessRequest, ChangePasswordsRequest, GetAccessesRequest};
 use serde::Serialize;
@@ -34,9 +34,9 @@ enum Verb {
         name: String,
         /// Role to grant
         #[arg(long, value_enum)]
-        role: Allowed,
+        role: RoleArg,
         /// Validity period, such as 12h, 90d or 1y
-        #[arg(long = "for", value_name = "TIME", value_parser = span)]
+        #[arg(long = "for", value_name = "TIME", value_parser = parse_validity)]
         lasts: Duration,
     },
     /// Print a single-use invitation with which a new node fetches the cluster secret
@@ -48,7 +48,7 @@ Examples:
         /// Name of the new node
         name: String,
         /// Validity period, such as 1h
-        #[arg(long = "for", value_name = "TIME", value_parser = span, default_value = "1h")]
+        #[arg(long = "for", value_name = "TIME", value_parser = parse_validity, default_value = "1h")]
         lasts: Duration,
     },
     /// Register a certificate from your own CA, and accept certificates issued after the user's revocation
@@ -58,9 +58,9 @@ Examples:
         name: String,
         /// Role to list; the certificate determines the actual role
         #[arg(long, value_enum)]
-        role: Allowed,
+        role: RoleArg,
         /// Validity period to list; the certificate determines the actual expiration
-        #[arg(long = "for", value_name = "TIME", value_parser = span)]
+        #[arg(long = "for", value_name = "TIME", value_parser = parse_validity)]
         lasts: Duration,
     },
     /// List issued and revoked credentials
@@ -78,7 +78,7 @@ Examples:
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Allowed {
+enum RoleArg {
     /// Read-only commands: list, status, explain, events
     Viewer,
     /// Viewer commands, plus switchover, failover, pause, maintenance, fence and backup
@@ -87,12 +87,12 @@ enum Allowed {
     Admin,
 }
 
-impl Allowed {
+impl RoleArg {
     fn role(self) -> Role {
         match self {
-            Allowed::Viewer => Role::Viewer,
-            Allowed::Operator => Role::Operator,
-            Allowed::Admin => Role::Admin,
+            RoleArg::Viewer => Role::Viewer,
+            RoleArg::Operator => Role::Operator,
+            RoleArg::Admin => Role::Admin,
         }
     }
 }
@@ -126,8 +126,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             let request = ChangePasswordsRequest {
                 request: Session::request_id(),
             };
-            let ask = async |mut client: Client| client.change_passwords(request.clone()).await;
-            globals.session()?.call(Intent::Write, ask).await?;
+            let rpc = async |mut client: Client| client.change_passwords(request.clone()).await;
+            globals.session()?.call(Intent::Write, rpc).await?;
             output::step(
                 globals.output,
                 "rotating the passwords of the agents' roles; existing connections are not affected",
@@ -140,11 +140,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 /// Revokes a user's credentials. Unknown names are accepted, because a credential is valid without being registered.
 async fn revoke(globals: &Globals, name: &str) -> Result<(), Failure> {
     let session = globals.session()?;
-    let ask = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
-    let known = session.call(Intent::Read, ask).await?.accesses;
+    let rpc = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
+    let known = session.call(Intent::Read, rpc).await?.accesses;
     let registered = known
         .iter()
-        .any(|one| one.name.eq_ignore_ascii_case(name) && !one.role.is_empty());
+        .any(|credential| credential.name.eq_ignore_ascii_case(name) && !credential.role.is_empty());
     change(&session, name, None).await?;
     if !registered {
         eprintln!("warning: no current credential is registered for user {name:?}");
@@ -161,8 +161,8 @@ async fn revoke(globals: &Globals, name: &str) -> Result<(), Failure> {
 }
 
 async fn list(globals: &Globals) -> Result<(), Failure> {
-    let ask = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
-    let found = globals.session()?.call(Intent::Read, ask).await?;
+    let rpc = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
+    let found = globals.session()?.call(Intent::Read, rpc).await?;
     if globals.output == Format::Json {
         return output::json(&found);
     }
@@ -173,12 +173,12 @@ async fn list(globals: &Globals) -> Result<(), Failure> {
             utc(unix_ms)
         }
     };
-    let rows = found.accesses.into_iter().map(|one| {
+    let rows = found.accesses.into_iter().map(|credential| {
         vec![
-            one.name,
-            output::text_or_dash(&one.role),
-            time(one.until_unix_ms),
-            time(one.revoked_unix_ms),
+            credential.name,
+            output::text_or_dash(&credential.role),
+            time(credential.until_unix_ms),
+            time(credential.revoked_unix_ms),
         ]
     });
     output::table(&["NAME", "ROLE", "EXPIRES", "REVOKED"], rows)
@@ -194,27 +194,27 @@ async fn change(session: &Session, name: &str, granted: Option<(Role, u64)>) -> 
         until_unix_ms: granted.map_or(0, |(_, until)| until),
         ..Default::default()
     };
-    let ask = async |mut client: Client| client.change_access(request.clone()).await;
-    session.call(Intent::Write, ask).await.map(drop)
+    let rpc = async |mut client: Client| client.change_access(request.clone()).await;
+    session.call(Intent::Write, rpc).await.map(drop)
 }
 
-async fn grant(globals: &Globals, name: &str, role: Role, lasts: Duration) -> Result<(), Failure> {
+async fn grant(globals: &Globals, name: &str, role: Role, validity: Duration) -> Result<(), Failure> {
     crate::private_output::restrict();
-    let (secret, _) = proof::file(globals.secret_file.as_deref(), globals.cluster.as_deref());
-    let until = Duration::from_millis(now_ms().unsigned_abs()) + lasts;
+    let (secret, _) = credentials::secret_file_path(globals.secret_file.as_deref(), globals.cluster.as_deref());
+    let until = Duration::from_millis(now_ms().unsigned_abs()) + validity;
     let until_unix_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
-    let access = trust::grant(&secret, name, role, UNIX_EPOCH + until).map_err(|error| Failure::Refused {
+    let access = trust::issue_credential(&secret, name, role, UNIX_EPOCH + until).map_err(|error| Failure::Refused {
         id: "no-access".to_owned(),
         message: error.to_string(),
-        next: "Run the command as root on a node, or use --secret-file. It requires the cluster secret (/etc/pgctl/cluster.key).".to_owned(),
+        hint: "Run the command as root on a node, or use --secret-file. It requires the cluster secret (/etc/pgctl/cluster.key).".to_owned(),
     })?;
     eprintln!("{name} has access as {role} until {}", utc(until_unix_ms));
     // Registration is optional: an unregistered credential still works and can be revoked.
-    let told = match globals.session() {
+    let registration = match globals.session() {
         Ok(session) => change(&session, name, Some((role, until_unix_ms))).await,
         Err(failure) => Err(failure),
     };
-    if let Err(failure) = told {
+    if let Err(failure) = registration {
         eprintln!(
             "could not register the credential; it is valid, but \"pgctl access list\" will not show it: {}",
             failure.message()
@@ -230,12 +230,12 @@ async fn grant(globals: &Globals, name: &str, role: Role, lasts: Duration) -> Re
 }
 
 /// The maximum validity of a credential.
-const LONGEST: Duration = Duration::from_secs(3_650 * 86_400);
-const SHORTEST: Duration = Duration::from_secs(3_600);
+const MAX_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
+const MIN_VALIDITY: Duration = Duration::from_secs(3_600);
 
-fn span(text: &str) -> Result<Duration, String> {
-    lasting(text).and_then(|span| match (SHORTEST..=LONGEST).contains(&span) {
-        true => Ok(span),
+fn parse_validity(text: &str) -> Result<Duration, String> {
+    parse_duration(text).and_then(|validity| match (MIN_VALIDITY..=MAX_VALIDITY).contains(&validity) {
+        true => Ok(validity),
         false => Err("validity period must be from 1h to 10y".to_owned()),
     })
 }

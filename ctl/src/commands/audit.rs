@@ -2,7 +2,7 @@
 
 mod log;
 
-use super::Frame;
+use super::CommandContext;
 use crate::checks::{self, Check, Severity, database, server};
 use crate::failure::Failure;
 use crate::output::Format;
@@ -26,7 +26,7 @@ pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
     #[command(flatten)]
-    common: checks::Common,
+    common: checks::CheckArgs,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -35,12 +35,12 @@ enum Verb {
 }
 
 pub async fn run(
-    frame: impl Fn() -> Result<Frame, Failure>,
+    ctx: impl Fn() -> Result<CommandContext, Failure>,
     format: Format,
     args: &Args,
 ) -> Result<ExitCode, Failure> {
     match &args.verb {
-        Some(Verb::Log(args)) => log::run(&frame()?, args).await.map(|()| ExitCode::SUCCESS),
+        Some(Verb::Log(args)) => log::run(&ctx()?, args).await.map(|()| ExitCode::SUCCESS),
         None => checks::run(format, &args.common, CHECKS).await,
     }
 }

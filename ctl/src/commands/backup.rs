@@ -10,7 +10,7 @@ mod verify;
 
 use crate::cli::Globals;
 use crate::failure::Failure;
-use crate::repositories::Which;
+use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 
 /// Create, list and verify base backups
@@ -44,7 +44,7 @@ enum Verb {
     #[command(after_help = "Examples:\n  pgctl backup list\n  pgctl backup list --repository far -o json")]
     List {
         #[command(flatten)]
-        which: Which,
+        which: RepositoryArgs,
     },
     /// Apply each repository's retention policy (no agent required)
     ///
@@ -87,7 +87,7 @@ Examples:
         #[arg(value_name = "BACKUP")]
         id: String,
         #[command(flatten)]
-        which: Which,
+        which: RepositoryArgs,
     },
     /// Test a backup by restoring, recovering and checking a temporary copy
     ///

@@ -2,9 +2,9 @@
 
 mod check;
 mod edit;
-mod past;
+mod history;
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
@@ -111,18 +111,18 @@ Examples:
 }
 
 pub async fn run(
-    frame: impl Fn() -> Result<Frame, Failure>,
+    ctx: impl Fn() -> Result<CommandContext, Failure>,
     format: Format,
     args: &Args,
 ) -> Result<(), Failure> {
     match &args.verb {
-        Verb::Show { doc } => show(&frame()?, *doc).await,
+        Verb::Show { doc } => show(&ctx()?, *doc).await,
         Verb::Set { assignments } => {
             let assignments = parse(assignments)?;
-            let frame = frame()?;
-            let settings = read(&frame).await?;
-            let changed = change(&frame, settings.version, assignments).await?;
-            report(&frame, &changed)
+            let ctx = ctx()?;
+            let settings = read(&ctx).await?;
+            let changed = change(&ctx, settings.version, assignments).await?;
+            report(&ctx, &changed)
         }
         Verb::Unset { keys } => {
             let unset = |key: &String| Assignment {
@@ -130,15 +130,15 @@ pub async fn run(
                 value: String::new(),
                 unset: true,
             };
-            let frame = frame()?;
-            let settings = read(&frame).await?;
-            let changed = change(&frame, settings.version, keys.iter().map(unset).collect()).await?;
-            report(&frame, &changed)
+            let ctx = ctx()?;
+            let settings = read(&ctx).await?;
+            let changed = change(&ctx, settings.version, keys.iter().map(unset).collect()).await?;
+            report(&ctx, &changed)
         }
-        Verb::History => past::history(&frame()?).await,
-        Verb::Diff { from, to } => past::diff(&frame()?, *from, *to).await,
-        Verb::Rollback { version, yes } => past::rollback(&frame()?, *version, *yes).await,
-        Verb::Edit { yes } => edit::run(&frame()?, *yes).await,
+        Verb::History => history::history(&ctx()?).await,
+        Verb::Diff { from, to } => history::diff(&ctx()?, *from, *to).await,
+        Verb::Rollback { version, yes } => history::rollback(&ctx()?, *version, *yes).await,
+        Verb::Edit { yes } => edit::run(&ctx()?, *yes).await,
         Verb::Check {
             profile: Some(profile),
             assignments,
@@ -146,16 +146,16 @@ pub async fn run(
         Verb::Check {
             profile: None,
             assignments,
-        } => check::online(&frame()?, parse(assignments)?).await,
+        } => check::online(&ctx()?, parse(assignments)?).await,
     }
 }
 
-pub(super) async fn read(frame: &Frame) -> Result<Settings, Failure> {
-    let ask = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
-    frame.session.call(Intent::Read, ask).await
+pub(super) async fn read(ctx: &CommandContext) -> Result<Settings, Failure> {
+    let rpc = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
+    ctx.session.call(Intent::Read, rpc).await
 }
 
-async fn change(frame: &Frame, version: u64, mut assignments: Vec<Assignment>) -> Result<Settings, Failure> {
+async fn change(ctx: &CommandContext, version: u64, mut assignments: Vec<Assignment>) -> Result<Settings, Failure> {
     if assignments.iter().any(|one| redact::has_placeholder(&one.value)) {
         assignments.push(Assignment {
             key: redact::KEEP_SECRETS.to_owned(),
@@ -168,12 +168,12 @@ async fn change(frame: &Frame, version: u64, mut assignments: Vec<Assignment>) -
         version,
         assignments,
     };
-    let ask = async |mut client: Client| client.change_settings(request.clone()).await;
-    frame.session.call(Intent::Write, ask).await
+    let rpc = async |mut client: Client| client.change_settings(request.clone()).await;
+    ctx.session.call(Intent::Write, rpc).await
 }
 
-fn report(frame: &Frame, changed: &Settings) -> Result<(), Failure> {
-    match frame.format {
+fn report(ctx: &CommandContext, changed: &Settings) -> Result<(), Failure> {
+    match ctx.format {
         Format::Json => output::json(changed),
         Format::Table => output::line(format!(
             "settings saved as version {}\nRun `pgctl list` to see pending restarts.",
@@ -182,9 +182,9 @@ fn report(frame: &Frame, changed: &Settings) -> Result<(), Failure> {
     }
 }
 
-async fn show(frame: &Frame, doc: bool) -> Result<(), Failure> {
-    let settings = read(frame).await?;
-    if frame.format == Format::Json {
+async fn show(ctx: &CommandContext, doc: bool) -> Result<(), Failure> {
+    let settings = read(ctx).await?;
+    if ctx.format == Format::Json {
         return output::json(&settings);
     }
     output::line(format!("version {}", settings.version))?;

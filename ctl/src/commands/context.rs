@@ -54,14 +54,14 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
         Verb::Show => {
             let contexts = load_all()?.unwrap_or_default();
-            let of_one = load(globals.cluster.as_deref())?;
-            let Some(context) = of_one.or_else(|| contexts.clusters.values().next().cloned()) else {
+            let selected = load(globals.cluster.as_deref())?;
+            let Some(context) = selected.or_else(|| contexts.clusters.values().next().cloned()) else {
                 let message = format!("no context is saved in \"{}\"", path()?.display());
-                let next = "Run \"pgctl context set HOST:PORT ...\".".to_owned();
+                let hint = "Run \"pgctl context set HOST:PORT ...\".".to_owned();
                 return Err(Failure::Refused {
                     id: "no-context".to_owned(),
                     message,
-                    next,
+                    hint,
                 });
             };
             match format {
@@ -77,7 +77,7 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                     let lines: Vec<String> = lines
                         .chain(
                             contexts
-                                .of(globals.cluster.as_deref())
+                                .get(globals.cluster.as_deref())
                                 .map(|it| it.endpoints)
                                 .unwrap_or_default(),
                         )

@@ -1,7 +1,7 @@
 //! `pgctl doctor`: checks a server for conditions that can lead to an outage, such as bloat, wraparound and retained
 //! WAL.
 
-use super::Frame;
+use super::CommandContext;
 use crate::checks::{self, Check, Severity, database, host, server};
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -27,14 +27,14 @@ Exit codes:
   2  invalid command line")]
 pub struct Args {
     #[command(flatten)]
-    common: checks::Common,
+    common: checks::CheckArgs,
     /// Print Prometheus metrics for the node exporter's textfile collector
     #[arg(long)]
     metrics: bool,
 }
 
 pub async fn run(
-    frame: impl FnOnce() -> Result<Frame, Failure>,
+    ctx: impl FnOnce() -> Result<CommandContext, Failure>,
     format: Format,
     args: &Args,
 ) -> Result<ExitCode, Failure> {
@@ -44,9 +44,9 @@ pub async fn run(
     let code = checks::run(format, &args.common, CHECKS).await?;
     // The server may belong to no cluster, and the user may have no access to its agents.
     if format == Format::Table
-        && !args.common.names_a_server()
-        && let Ok(frame) = frame()
-        && let Ok(cluster) = frame.session.cluster().await
+        && !args.common.has_connection_string()
+        && let Ok(ctx) = ctx()
+        && let Ok(cluster) = ctx.session.cluster().await
     {
         output::line(timing_advice(
             cluster
@@ -218,7 +218,7 @@ mod tests {
     use super::timing_advice;
 
     #[test]
-    fn the_advice_leaves_a_margin_and_needs_evidence() {
+    fn timing_advice_needs_measurements_and_leaves_margin() {
         for (ms, advice) in [
             (158, "\"lan-fastest\""),
             (233, "\"lan-fast\""),

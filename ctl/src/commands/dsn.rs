@@ -1,10 +1,10 @@
 //! `pgctl dsn`: prints a multi-host connection string for the cluster, or parses and explains one.
 
-mod authorities;
+mod ca_file;
 mod drivers;
-mod strings;
+mod explain;
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use clap::{Subcommand, ValueEnum};
@@ -27,9 +27,9 @@ pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
     #[command(flatten)]
-    wanted: Wanted,
+    wanted: DsnOptions,
     #[command(flatten)]
-    form: Form,
+    form: DsnFormat,
 }
 
 #[derive(Debug, Subcommand)]
@@ -50,7 +50,7 @@ enum Verb {
 
 /// What is asked of the string.
 #[derive(Debug, clap::Args)]
-pub struct Wanted {
+pub struct DsnOptions {
     /// Type of server to connect to
     #[arg(long, value_enum, default_value = "primary")]
     role: Role,
@@ -65,7 +65,7 @@ pub struct Wanted {
     pub(super) tls: Option<PathBuf>,
 }
 
-impl Wanted {
+impl DsnOptions {
     pub(super) fn is_primary(&self) -> bool {
         matches!(self.role, Role::Primary)
     }
@@ -73,7 +73,7 @@ impl Wanted {
 
 /// Who is to read it.
 #[derive(Debug, clap::Args)]
-struct Form {
+struct DsnFormat {
     /// Print the connection string as a URI
     #[arg(long)]
     uri: bool,
@@ -103,32 +103,32 @@ struct Dsn {
     dsn: String,
 }
 
-/// Runs the command. `frame` is called only if the cluster is needed.
+/// Runs the command. `ctx` is called only if the cluster is needed.
 pub async fn run(
-    frame: impl FnOnce() -> Result<Frame, Failure>,
+    ctx: impl FnOnce() -> Result<CommandContext, Failure>,
     format: Format,
     args: &Args,
 ) -> Result<(), Failure> {
     match &args.verb {
-        Some(Verb::Parse { string }) => strings::parse(format, string),
-        Some(Verb::Explain { string }) => strings::explain(format, string),
-        None => of_the_cluster(&frame()?, &args.wanted, &args.form).await,
+        Some(Verb::Parse { string }) => explain::parse(format, string),
+        Some(Verb::Explain { string }) => explain::explain(format, string),
+        None => print_cluster_dsn(&ctx()?, &args.wanted, &args.form).await,
     }
 }
 
-async fn of_the_cluster(frame: &Frame, wanted: &Wanted, form: &Form) -> Result<(), Failure> {
-    let hosts = servers(frame, wanted).await?;
-    let dsn = match form.driver {
+async fn print_cluster_dsn(ctx: &CommandContext, options: &DsnOptions, dsn_format: &DsnFormat) -> Result<(), Failure> {
+    let hosts = servers(ctx, options).await?;
+    let dsn = match dsn_format.driver {
         Some(driver) => {
-            for warning in drivers::warnings(driver, wanted.role) {
+            for warning in drivers::warnings(driver, options.role) {
                 eprintln!("warning: {warning}");
             }
-            drivers::string(driver, &hosts, wanted)
+            drivers::connection_string(driver, &hosts, options)
         }
-        None if form.uri => uri(&hosts, wanted),
-        None => keywords(&hosts, wanted),
+        None if dsn_format.uri => uri(&hosts, options),
+        None => keywords(&hosts, options),
     };
-    match frame.format {
+    match ctx.format {
         Format::Json => output::json(&Dsn { dsn }),
         Format::Table => output::line(dsn),
     }
@@ -138,22 +138,22 @@ async fn of_the_cluster(frame: &Frame, wanted: &Wanted, form: &Form) -> Result<(
 ///
 /// # Errors
 /// Fails if no agent responds, or if no server has reported its address yet.
-pub(super) async fn string(frame: &Frame, wanted: &Wanted) -> Result<String, Failure> {
-    Ok(keywords(&servers(frame, wanted).await?, wanted))
+pub(super) async fn connection_string(ctx: &CommandContext, options: &DsnOptions) -> Result<String, Failure> {
+    Ok(keywords(&servers(ctx, options).await?, options))
 }
 
-async fn servers(frame: &Frame, wanted: &Wanted) -> Result<Vec<(String, String)>, Failure> {
-    let cluster = frame.session.cluster().await?;
+async fn servers(ctx: &CommandContext, options: &DsnOptions) -> Result<Vec<(String, String)>, Failure> {
+    let cluster = ctx.session.cluster().await?;
     let hosts = hosts(&cluster);
     if hosts.is_empty() {
         return Err(Failure::Refused {
             id: "no-server".to_owned(),
             message: "no member has reported its PostgreSQL address yet".to_owned(),
-            next: "Check the members with \"pgctl list\".".to_owned(),
+            hint: "Check the members with \"pgctl list\".".to_owned(),
         });
     }
-    if let Some(file) = &wanted.tls {
-        authorities::write(frame, &cluster, file).await?;
+    if let Some(file) = &options.tls {
+        ca_file::write(ctx, &cluster, file).await?;
     }
     Ok(hosts)
 }
@@ -177,7 +177,7 @@ pub(super) fn hosts(cluster: &Cluster) -> Vec<(String, String)> {
         .collect()
 }
 
-fn attributes(role: Role) -> &'static str {
+fn target_session_attrs(role: Role) -> &'static str {
     match role {
         Role::Primary => "read-write",
         Role::Any | Role::Balanced => "any",
@@ -189,7 +189,7 @@ fn attributes(role: Role) -> &'static str {
 /// The time in seconds after which a client skips an unresponsive server.
 const CONNECT_TIMEOUT: u32 = 2;
 
-fn keywords(hosts: &[(String, String)], args: &Wanted) -> String {
+fn keywords(hosts: &[(String, String)], args: &DsnOptions) -> String {
     let names: Vec<&str> = hosts
         .iter()
         .map(|(host, _)| host.trim_matches(['[', ']']))
@@ -205,7 +205,7 @@ fn keywords(hosts: &[(String, String)], args: &Wanted) -> String {
             .map(|name| format!("dbname={}", quoted(name))),
     );
     words.extend(args.user.as_deref().map(|name| format!("user={}", quoted(name))));
-    words.push(format!("target_session_attrs={}", attributes(args.role)));
+    words.push(format!("target_session_attrs={}", target_session_attrs(args.role)));
     words.push(format!("connect_timeout={CONNECT_TIMEOUT}"));
     if args.role == Role::Balanced {
         words.push("load_balance_hosts=random".to_owned());
@@ -228,10 +228,10 @@ fn quoted(value: &str) -> String {
     }
 }
 
-fn uri(hosts: &[(String, String)], args: &Wanted) -> String {
+fn uri(hosts: &[(String, String)], args: &DsnOptions) -> String {
     let mut options = format!(
         "target_session_attrs={}&connect_timeout={CONNECT_TIMEOUT}",
-        attributes(args.role)
+        target_session_attrs(args.role)
     );
     if args.role == Role::Balanced {
         options.push_str("&load_balance_hosts=random");
@@ -240,7 +240,7 @@ fn uri(hosts: &[(String, String)], args: &Wanted) -> String {
 }
 
 /// A URI whose query consists of `options` and the TLS options.
-fn uri_with(hosts: &[(String, String)], args: &Wanted, options: &str) -> String {
+fn uri_with(hosts: &[(String, String)], args: &DsnOptions, options: &str) -> String {
     let hosts: Vec<String> = hosts
         .iter()
         .map(|(host, port)| format!("{}:{}", escaped_host(host), escaped(port)))
@@ -253,12 +253,12 @@ fn uri_with(hosts: &[(String, String)], args: &Wanted, options: &str) -> String 
             .unwrap_or_default(),
         hosts.join(","),
         args.dbname.as_deref().map(escaped).unwrap_or_default(),
-        in_uri(args.tls.as_deref()),
+        tls_uri_options(args.tls.as_deref()),
     )
 }
 
-fn in_uri(authorities: Option<&Path>) -> String {
-    let file = authorities.map(|file| escaped(&absolute(file)));
+fn tls_uri_options(ca_path: Option<&Path>) -> String {
+    let file = ca_path.map(|file| escaped(&absolute(file)));
     file.map(|file| format!("&sslmode=verify-full&sslrootcert={file}"))
         .unwrap_or_default()
 }
@@ -313,8 +313,8 @@ mod tests {
         }
     }
 
-    fn args(role: Role, dbname: Option<&str>, user: Option<&str>) -> Wanted {
-        Wanted {
+    fn args(role: Role, dbname: Option<&str>, user: Option<&str>) -> DsnOptions {
+        DsnOptions {
             role,
             dbname: dbname.map(str::to_owned),
             user: user.map(str::to_owned),
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn every_server_is_named_the_primary_first() {
+    fn lists_all_servers_with_primary_first() {
         assert_eq!(
             keywords(&hosts(&cluster()), &args(Role::Primary, None, None)),
             "host=n2,n1 port=5432,5432 target_session_attrs=read-write connect_timeout=2"
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_names_are_quoted() {
+    fn quotes_special_characters_in_names() {
         assert_eq!(quoted("/etc/main.crt"), "'/etc/main.crt'");
         let args = args(Role::Replica, Some("my db"), Some("o'neil"));
         assert!(
@@ -344,21 +344,21 @@ mod tests {
     #[test]
     fn each_driver_gets_its_own_form() {
         let hosts = hosts(&cluster());
-        let of = |driver, role| drivers::string(driver, &hosts, &args(role, Some("app"), Some("ann")));
+        let for_driver = |driver, role| drivers::connection_string(driver, &hosts, &args(role, Some("app"), Some("ann")));
         assert_eq!(
-            of(Driver::Jdbc, Role::Balanced),
+            for_driver(Driver::Jdbc, Role::Balanced),
             "jdbc:postgresql://n2:5432,n1:5432/app?user=ann&targetServerType=any&loadBalanceHosts=true&connectTimeout=2&sslResponseTimeout=1000"
         );
         assert_eq!(
-            of(Driver::Dotnet, Role::Primary),
+            for_driver(Driver::Dotnet, Role::Primary),
             "Host=n2:5432,n1:5432;Database=app;Username=ann;Target Session Attributes=read-write;Timeout=2"
         );
-        let single = drivers::string(Driver::Dotnet, &hosts[..1], &args(Role::Primary, None, None));
+        let single = drivers::connection_string(Driver::Dotnet, &hosts[..1], &args(Role::Primary, None, None));
         assert_eq!(single, "Host=n2:5432;Timeout=2");
-        assert!(of(Driver::Node, Role::Primary).ends_with("?target_session_attrs=primary&connect_timeout=2"));
-        assert!(of(Driver::Asyncpg, Role::Balanced).ends_with("?target_session_attrs=any"));
+        assert!(for_driver(Driver::Node, Role::Primary).ends_with("?target_session_attrs=primary&connect_timeout=2"));
+        assert!(for_driver(Driver::Asyncpg, Role::Balanced).ends_with("?target_session_attrs=any"));
         for driver in [Driver::Go, Driver::Asyncpg, Driver::Python] {
-            let uri = of(driver, Role::Primary);
+            let uri = for_driver(driver, Role::Primary);
             assert!(
                 uri.starts_with("postgresql://ann@n2:5432,n1:5432/app?target_session_attrs=read-write"),
                 "{uri}"
@@ -367,7 +367,7 @@ mod tests {
     }
 
     /// Parses a connection string as libpq does.
-    fn words(text: &str) -> Vec<(String, String)> {
+    fn parse_conninfo(text: &str) -> Vec<(String, String)> {
         let (mut words, mut rest) = (Vec::new(), text);
         while let Some((key, after)) = rest.split_once('=') {
             let is_quoted = after.starts_with('\'');
@@ -393,7 +393,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_address_name_or_user_adds_a_word_to_a_connection_string(
+        fn special_characters_cannot_inject_connection_options(
             address in mangled::text("db1.example:5432"),
             dbname in mangled::any_text(0..20),
             user in mangled::any_text(0..20),
@@ -409,7 +409,7 @@ mod tests {
             });
             let args = args(Role::Any, Some(&dbname), Some(&user));
             if let [(host, port)] = hosts.as_slice() {
-                let found = words(&keywords(&hosts, &args));
+                let found = parse_conninfo(&keywords(&hosts, &args));
                 let expected = [
                     ("host", host.trim_matches(['[', ']'])),
                     ("port", port.as_str()),

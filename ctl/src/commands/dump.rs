@@ -6,7 +6,7 @@ mod restore;
 
 use crate::cli::Globals;
 use crate::failure::Failure;
-use crate::repositories::Which;
+use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 
 /// Create and restore logical dumps
@@ -36,7 +36,7 @@ Examples:
     #[command(after_help = "Examples:\n  pgctl dump list\n  pgctl dump list --repository far -o json")]
     List {
         #[command(flatten)]
-        which: Which,
+        which: RepositoryArgs,
     },
     /// Write a dump to a file, or load it into a database with pg_restore (no agent required)
     #[command(after_help = "\

@@ -1,6 +1,6 @@
 //! `pgctl events`: shows or follows the cluster's event log.
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::Intent;
@@ -25,28 +25,28 @@ pub struct Args {
     last: Option<usize>,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let past = events(frame, 0).await?;
-    let skipped = past.len().saturating_sub(args.last.unwrap_or(past.len()));
-    for event in past.iter().skip(skipped) {
-        show(frame, event)?;
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let earlier = events(ctx, 0).await?;
+    let skipped = earlier.len().saturating_sub(args.last.unwrap_or(earlier.len()));
+    for event in earlier.iter().skip(skipped) {
+        show(ctx, event)?;
     }
-    let mut next = past.back().map_or(0, |event| event.number + 1);
+    let mut next = earlier.back().map_or(0, |event| event.number + 1);
     if !args.follow {
         return Ok(());
     }
     loop {
-        next = follow(frame, next).await?;
+        next = follow(ctx, next).await?;
         eprintln!("connection to the agent lost; reconnecting");
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
 /// Fetches all events starting at number `from`, from the first agent that responds.
-pub(super) async fn events(frame: &Frame, from: u64) -> Result<VecDeque<Event>, Failure> {
-    let ask =
+pub(super) async fn events(ctx: &CommandContext, from: u64) -> Result<VecDeque<Event>, Failure> {
+    let rpc =
         async |mut client: crate::session::Client| client.events(EventsRequest { from, follow: false }).await;
-    let mut stream = frame.session.call(Intent::Read, ask).await?;
+    let mut stream = ctx.session.call(Intent::Read, rpc).await?;
     let mut events = VecDeque::new();
     loop {
         match stream.message().await {
@@ -63,24 +63,24 @@ pub(super) async fn events(frame: &Frame, from: u64) -> Result<VecDeque<Event>, 
 }
 
 /// Prints new events until the connection is lost. Returns the number of the next event.
-async fn follow(frame: &Frame, from: u64) -> Result<u64, Failure> {
-    let ask =
+async fn follow(ctx: &CommandContext, from: u64) -> Result<u64, Failure> {
+    let rpc =
         async |mut client: crate::session::Client| client.events(EventsRequest { from, follow: true }).await;
-    let mut stream = frame.session.call(Intent::Read, ask).await?;
+    let mut stream = ctx.session.call(Intent::Read, rpc).await?;
     let mut next = from;
     loop {
         let event = match stream.message().await {
             Ok(Some(event)) => event,
             Ok(None) => return Ok(next),
-            Err(status) => return Failure::of_agent(&status).map_or(Ok(next), Err),
+            Err(status) => return Failure::from_agent_status(&status).map_or(Ok(next), Err),
         };
-        show(frame, &event)?;
+        show(ctx, &event)?;
         next = event.number + 1;
     }
 }
 
-fn show(frame: &Frame, event: &Event) -> Result<(), Failure> {
-    match frame.format {
+fn show(ctx: &CommandContext, event: &Event) -> Result<(), Failure> {
+    match ctx.format {
         Format::Json => output::json_line(event),
         Format::Table => output::one_line(format!(
             "{:>5}  {}  {:<24} {}",

@@ -1,14 +1,14 @@
 //! `pgctl explain`: shows each check behind the cluster's decisions, its result, and how to unblock it.
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format, text_or_dash};
 use crate::session::Intent;
-use crate::wall_time::span;
+use crate::wall_time::format_duration;
 use proto::control::{ExplainRequest, Gate};
 
 /// The report age after which a node counts as not reporting. Nodes normally report several times per second.
-const SILENT_MS: u64 = 5_000;
+const STALE_REPORT_MS: u64 = 5_000;
 
 /// Explain the cluster's decisions: each check, its result and how to unblock it
 #[derive(Debug, clap::Args)]
@@ -27,71 +27,71 @@ pub struct Args {
     node: Option<String>,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let ask = async |mut client: crate::session::Client| client.explain(ExplainRequest {}).await;
-    let mut told = frame.session.call(Intent::Read, ask).await?;
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let rpc = async |mut client: crate::session::Client| client.explain(ExplainRequest {}).await;
+    let mut explanation = ctx.session.call(Intent::Read, rpc).await?;
     if args.shut {
-        told.cluster.retain(|gate| !gate.open);
-        told.nodes
+        explanation.cluster.retain(|gate| !gate.open);
+        explanation.nodes
             .iter_mut()
             .for_each(|node| node.gates.retain(|gate| !gate.open));
     }
     if let Some(name) = &args.node {
-        told.cluster.clear();
-        told.nodes.retain(|node| node.node == *name);
-        if told.nodes.is_empty() {
+        explanation.cluster.clear();
+        explanation.nodes.retain(|node| node.node == *name);
+        if explanation.nodes.is_empty() {
             return Err(Failure::Refused {
                 id: "not-a-member".to_owned(),
                 message: format!("node {name:?} is not a member of the cluster"),
-                next: "Choose a node from \"pgctl list\".".to_owned(),
+                hint: "Choose a node from \"pgctl list\".".to_owned(),
             });
         }
     }
-    if frame.format == Format::Json {
-        return output::json(&told);
+    if ctx.format == Format::Json {
+        return output::json(&explanation);
     }
     if args.node.is_some() {
         // `--node` omits the coordinator's checks.
-    } else if told.cluster_unreachable.is_empty() {
+    } else if explanation.cluster_unreachable.is_empty() {
         output::line("The coordinator, on the Raft leader:")?;
-        gates(&told.cluster)?;
+        print_checks(&explanation.cluster)?;
     } else {
         output::line(format!(
             "Could not reach the coordinator: {}",
-            told.cluster_unreachable
+            explanation.cluster_unreachable
         ))?;
     }
-    for node in &told.nodes {
+    for node in &explanation.nodes {
         let age = node.report_age_ms.map_or_else(
             || "no report received".to_owned(),
-            |age| format!("{} ago", span(age)),
+            |age| format!("{} ago", format_duration(age)),
         );
         output::line(format!("\n{} ({age}):", node.node))?;
-        let silent = node.report_age_ms.is_none_or(|age| age > SILENT_MS);
+        let silent = node.report_age_ms.is_none_or(|age| age > STALE_REPORT_MS);
         if silent {
             output::line(
                 "  This node is not reporting. Check its machine, the network and its agent (systemctl status pgctl-agent).",
             )?;
         }
         if !silent || !node.gates.is_empty() {
-            gates(&node.gates)?;
+            print_checks(&node.gates)?;
         }
     }
     Ok(())
 }
 
-fn gates(gates: &[Gate]) -> Result<(), Failure> {
-    if gates.is_empty() {
+fn print_checks(checks: &[Gate]) -> Result<(), Failure> {
+    if checks.is_empty() {
         return output::line("  no blocked checks");
     }
-    let row = |gate: &Gate| {
-        let mark = if gate.open { "passed" } else { "BLOCKED" };
+    let row = |check: &Gate| {
+        let mark = if check.open { "passed" } else { "BLOCKED" };
         vec![
             mark.to_owned(),
-            gate.id.clone(),
-            gate.found.clone(),
-            text_or_dash(&gate.next),
+            check.id.clone(),
+            check.found.clone(),
+            text_or_dash(&check.next),
         ]
     };
-    output::table(&["STATUS", "ID", "DETAIL", "HINT"], gates.iter().map(row))
+    output::table(&["STATUS", "ID", "DETAIL", "HINT"], checks.iter().map(row))
 }

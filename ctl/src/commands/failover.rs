@@ -1,11 +1,11 @@
 //! `pgctl failover`: promotes a standby manually.
 
-use super::Frame;
-use super::switchover::{finish, tell};
+use super::CommandContext;
+use super::switchover::{finish, print_stage};
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, confirm, or_dash};
 use crate::session::{Intent, Session};
-use crate::wall_time::span;
+use crate::wall_time::format_duration;
 use proto::control::{FailoverRequest, FailoverRisk, PreviewFailoverRequest};
 
 /// Promote a standby manually, after showing the possible data loss
@@ -33,12 +33,12 @@ pub struct Args {
     yes: bool,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let question = PreviewFailoverRequest { to: args.to.clone() };
-    let ask = async |mut client: crate::session::Client| client.preview_failover(question.clone()).await;
-    let risk = frame.session.call(Intent::Read, ask).await?;
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let preview_request = PreviewFailoverRequest { to: args.to.clone() };
+    let rpc = async |mut client: crate::session::Client| client.preview_failover(preview_request.clone()).await;
+    let risk = ctx.session.call(Intent::Read, rpc).await?;
     if args.preview {
-        return match frame.format {
+        return match ctx.format {
             Format::Json => output::json(&risk),
             Format::Table => describe(&risk).iter().try_for_each(output::one_line),
         };
@@ -53,7 +53,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 "cannot promote node \"{}\": it may lack acknowledged commits",
                 risk.to
             ),
-            next: "Bring back the nodes listed by \"pgctl explain\", or repeat the command with --accept-data-loss."
+            hint: "Bring back the nodes listed by \"pgctl explain\", or repeat the command with --accept-data-loss."
                 .to_owned(),
         });
     }
@@ -64,18 +64,18 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         to: args.to.clone(),
         accept_data_loss: args.accept_data_loss,
     };
-    let end = frame
+    let outcome = ctx
         .session
-        .follow(async |mut client| client.failover(request.clone()).await, tell)
+        .follow(async |mut client| client.failover(request.clone()).await, print_stage)
         .await?;
-    finish(frame, &end)
+    finish(ctx, &outcome)
 }
 
 fn describe(risk: &FailoverRisk) -> Vec<String> {
     let age = |ms: Option<u64>| {
         ms.map_or_else(
             || "no report received".to_owned(),
-            |ms| format!("last report {} ago", span(ms)),
+            |ms| format!("last report {} ago", format_duration(ms)),
         )
     };
     let mut lines = vec![
@@ -98,7 +98,7 @@ fn describe(risk: &FailoverRisk) -> Vec<String> {
             "at risk: {} of WAL, commits of at most the last {}",
             risk.bytes_at_risk
                 .map_or_else(|| "an unknown amount".to_owned(), bytes),
-            risk.span_at_risk_ms.map_or_else(|| "(unknown)".to_owned(), span),
+            risk.span_at_risk_ms.map_or_else(|| "(unknown)".to_owned(), format_duration),
         )
     });
     if !risk.target_ready {
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_risk_is_told_in_bytes_and_seconds() {
+    fn describes_risk_in_bytes_and_seconds() {
         let risk = FailoverRisk {
             to: "n3".to_owned(),
             bytes_at_risk: Some(4096),

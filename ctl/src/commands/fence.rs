@@ -1,11 +1,11 @@
 //! `pgctl fence`: fences a node manually, and tests fence devices.
 
-use super::Frame;
+use super::CommandContext;
 use super::pause::report;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm, text_or_dash};
 use crate::session::{Client, Intent, Session};
-use crate::wall_time::span;
+use crate::wall_time::format_duration;
 use clap::Subcommand;
 use proto::control::{
     ConfirmOffRequest, FenceNodeRequest, FenceTest, FenceTestResult, GetSettingsRequest, TestFenceRequest,
@@ -84,9 +84,9 @@ Examples:
     },
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     match &args.verb {
-        None => fence(frame, args).await,
+        None => fence(ctx, args).await,
         Some(Verb::Test {
             node,
             off,
@@ -104,7 +104,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 off: *off,
                 even_primary: *yes_fence_primary,
             };
-            test(frame, request).await
+            test(ctx, request).await
         }
         Some(Verb::Confirm { node, yes }) => {
             confirm(
@@ -117,22 +117,22 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 request: Session::request_id(),
                 name: node.clone(),
             };
-            let ask = async |mut client: Client| client.confirm_off(request.clone()).await;
-            let change = frame.session.call(Intent::Write, ask).await?;
-            let done = format!(
+            let rpc = async |mut client: Client| client.confirm_off(request.clone()).await;
+            let change = ctx.session.call(Intent::Write, rpc).await?;
+            let message = format!(
                 "recorded that {node} is off; \"pgctl explain\" shows whether failover is still blocked"
             );
             report(
-                frame,
+                ctx,
                 &change,
-                &done,
+                &message,
                 "the node is already recorded as powered off",
             )
         }
     }
 }
 
-async fn fence(frame: &Frame, args: &Args) -> Result<(), Failure> {
+async fn fence(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let Some(node) = &args.node else {
         return Err(Failure::usage("no node specified; usage: pgctl fence NODE"));
     };
@@ -151,37 +151,37 @@ async fn fence(frame: &Frame, args: &Args) -> Result<(), Failure> {
         reason: args.reason.clone(),
         even_primary: args.yes_fence_primary,
     };
-    let ask = async |mut client: Client| client.fence_node(request.clone()).await;
-    let change = frame.session.call(Intent::Write, ask).await?;
-    let done =
+    let rpc = async |mut client: Client| client.fence_node(request.clone()).await;
+    let change = ctx.session.call(Intent::Write, rpc).await?;
+    let message =
         format!("{node} is fenced: it cannot run PostgreSQL or be promoted until \"pgctl unfence {node}\"");
-    report(frame, &change, &done, "the node is already fenced")
+    report(ctx, &change, &message, "the node is already fenced")
 }
 
-async fn test(frame: &Frame, request: TestFenceRequest) -> Result<(), Failure> {
-    let mut session = frame.session.clone();
+async fn test(ctx: &CommandContext, request: TestFenceRequest) -> Result<(), Failure> {
+    let mut session = ctx.session.clone();
     if request.off {
         // Allow the agents' own STONITH deadline, plus time for the status queries that precede it.
-        let ask = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
-        let settings = frame.session.call(Intent::Read, ask).await?.settings;
+        let rpc = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
+        let settings = ctx.session.call(Intent::Read, rpc).await?.settings;
         let deadline = settings
             .iter()
             .find(|setting| setting.key == "stonith_deadline_ms")
             .and_then(|setting| setting.value.parse().ok())
             .unwrap_or(60_000);
-        session = session.at_least(Duration::from_millis(deadline) + Duration::from_secs(10));
+        session = session.with_min_timeout(Duration::from_millis(deadline) + Duration::from_secs(10));
     }
     let intent = if request.off { Intent::Write } else { Intent::Read };
-    let ask = async |mut client: Client| client.test_fence(request.clone()).await;
-    let test = session.call(intent, ask).await?;
-    match frame.format {
+    let rpc = async |mut client: Client| client.test_fence(request.clone()).await;
+    let test = session.call(intent, rpc).await?;
+    match ctx.format {
         Format::Json => output::json(&test)?,
         Format::Table => output::table(
             &["AGENT", "RESULT", "DEVICE", "DURATION", "DETAIL"],
             test.results.iter().chain(&test.turned_off).map(row),
         )?,
     }
-    verdict(&test, request.off)
+    check_test_results(&test, request.off)
 }
 
 fn row(result: &FenceTestResult) -> Vec<String> {
@@ -198,18 +198,18 @@ fn row(result: &FenceTestResult) -> Vec<String> {
             result.power.clone()
         },
         text_or_dash(&result.device),
-        span(result.elapsed_ms),
+        format_duration(result.elapsed_ms),
         text_or_dash(detail),
     ]
 }
 
-fn verdict(test: &FenceTest, off: bool) -> Result<(), Failure> {
+fn check_test_results(test: &FenceTest, off: bool) -> Result<(), Failure> {
     let node = &test.node;
-    let refuse = |id: &str, message: String, next: &str| {
+    let refuse = |id: &str, message: String, hint: &str| {
         Err(Failure::Refused {
             id: id.to_owned(),
             message,
-            next: next.to_owned(),
+            hint: hint.to_owned(),
         })
     };
     let turned_off = test.turned_off.as_ref();
@@ -220,20 +220,20 @@ fn verdict(test: &FenceTest, off: bool) -> Result<(), Failure> {
             "See the details above. No other action was taken.",
         );
     }
-    let blind: Vec<&str> = test
+    let failed_agents: Vec<&str> = test
         .results
         .iter()
         .filter(|result| !result.error.is_empty())
         .map(|result| result.by.as_str())
         .collect();
-    if blind.is_empty() {
+    if failed_agents.is_empty() {
         return Ok(());
     }
     refuse(
         "device-not-reached",
         format!(
             "{} could not query the fence device of node \"{node}\"",
-            blind.join(", ")
+            failed_agents.join(", ")
         ),
         "Check that these nodes have the same fencing.devices entry as the others and can reach the device.",
     )
@@ -243,7 +243,7 @@ fn verdict(test: &FenceTest, off: bool) -> Result<(), Failure> {
 mod tests {
     use super::*;
 
-    fn said(by: &str, power: &str, error: &str) -> FenceTestResult {
+    fn test_result(by: &str, power: &str, error: &str) -> FenceTestResult {
         FenceTestResult {
             by: by.to_owned(),
             power: power.to_owned(),
@@ -253,15 +253,15 @@ mod tests {
     }
 
     #[test]
-    fn one_agent_that_does_not_reach_the_device_is_a_failure() {
+    fn fails_if_any_agent_cannot_reach_device() {
         let mut test = FenceTest {
             node: "n2".to_owned(),
-            results: vec![said("n1", "on", ""), said("n3", "on", "")],
+            results: vec![test_result("n1", "on", ""), test_result("n3", "on", "")],
             turned_off: None,
         };
-        assert_eq!(verdict(&test, false), Ok(()));
-        test.results[1] = said("n3", "", "no route");
-        let failure = verdict(&test, false).expect_err("n3 cannot reach the device");
+        assert_eq!(check_test_results(&test, false), Ok(()));
+        test.results[1] = test_result("n3", "", "no route");
+        let failure = check_test_results(&test, false).expect_err("n3 cannot reach the device");
         assert_eq!(failure.code(), 1);
         assert!(
             format!("{failure:?}").contains("n3 could not query"),
@@ -270,20 +270,20 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_was_to_be_off_and_is_not_is_a_failure() {
+    fn fails_if_power_off_is_not_confirmed() {
         let mut test = FenceTest {
             node: "n2".to_owned(),
-            results: vec![said("n1", "on", "")],
+            results: vec![test_result("n1", "on", "")],
             turned_off: None,
         };
-        assert!(verdict(&test, true).is_err(), "no power-off was attempted");
+        assert!(check_test_results(&test, true).is_err(), "no power-off was attempted");
         for (result, is_off) in [
-            (said("n1", "on", ""), false),
-            (said("n1", "", "no answer"), false),
-            (said("n1", "off", ""), true),
+            (test_result("n1", "on", ""), false),
+            (test_result("n1", "", "no answer"), false),
+            (test_result("n1", "off", ""), true),
         ] {
             test.turned_off = Some(result);
-            assert_eq!(verdict(&test, true).is_ok(), is_off, "{test:?}");
+            assert_eq!(check_test_results(&test, true).is_ok(), is_off, "{test:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `pgctl generate`: prints configuration for proxies and monitoring tools, with the cluster's addresses.
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output;
 use clap::ValueEnum;
@@ -52,10 +52,10 @@ enum Program {
     Keepalived,
 }
 
-pub async fn run(frame: impl Fn() -> Result<Frame, Failure>, args: &Args) -> Result<(), Failure> {
-    let cluster = async || frame()?.session.cluster().await;
+pub async fn run(ctx: impl Fn() -> Result<CommandContext, Failure>, args: &Args) -> Result<(), Failure> {
+    let cluster = async || ctx()?.session.cluster().await;
     let text = match args.program {
-        Program::Haproxy => for_lease(&haproxy(&cluster().await?)?, lease_ms(&frame()?).await?),
+        Program::Haproxy => adjust_checks_for_lease(&haproxy(&cluster().await?)?, lease_ms(&ctx()?).await?),
         Program::Pgbouncer => PGBOUNCER.to_owned(),
         Program::Prometheus => prometheus(&cluster().await?),
         Program::Alerts => ALERTS.to_owned(),
@@ -140,8 +140,8 @@ fn node_options(line: &str) -> Option<&str> {
     line.split_once(" check port 8008").map(|(_, options)| options)
 }
 
-async fn lease_ms(frame: &Frame) -> Result<u64, Failure> {
-    let settings = super::config::read(frame).await?.settings;
+async fn lease_ms(ctx: &CommandContext) -> Result<u64, Failure> {
+    let settings = super::config::read(ctx).await?.settings;
     let lease = settings.iter().find(|setting| setting.key == "timing.lease_ms");
     lease
         .and_then(|setting| setting.value.parse().ok())
@@ -149,14 +149,14 @@ async fn lease_ms(frame: &Frame) -> Result<u64, Failure> {
 }
 
 /// Lets the primary's checks, which repeat every 500 ms, fail for longer than the lease before sessions are terminated.
-fn for_lease(haproxy: &str, lease_ms: u64) -> String {
+fn adjust_checks_for_lease(haproxy: &str, lease_ms: u64) -> String {
     let fall = (lease_ms.div_ceil(500) + 2).max(8);
     haproxy.replace(" fall 8 rise ", &format!(" fall {fall} rise "))
 }
 
 /// Returns the shipped HAProxy configuration with each block of `server` lines replaced by the cluster's servers.
 fn haproxy(cluster: &Cluster) -> Result<String, Failure> {
-    let own: String = servers(cluster)
+    let server_lines: String = servers(cluster)
         .map(|member| {
             let port = member.http.rsplit(':').next().unwrap_or_default();
             format!(
@@ -165,22 +165,22 @@ fn haproxy(cluster: &Cluster) -> Result<String, Failure> {
             )
         })
         .collect();
-    if own.is_empty() {
+    if server_lines.is_empty() {
         return Err(Failure::refused(
             "no-servers",
             "no node has reported its PostgreSQL and health check addresses yet",
         ));
     }
     let mut text = String::new();
-    let mut inside = false;
+    let mut in_server_block = false;
     for line in HAPROXY.split_inclusive('\n') {
         let options = node_options(line);
-        match (options, inside) {
-            (Some(options), false) => text.extend(own.lines().flat_map(|server| [server, options])),
+        match (options, in_server_block) {
+            (Some(options), false) => text.extend(server_lines.lines().flat_map(|server| [server, options])),
             (Some(_), true) => {}
             (None, _) => text.push_str(line),
         }
-        inside = options.is_some();
+        in_server_block = options.is_some();
     }
     Ok(text)
 }
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shipped_alerts_and_dashboard_can_be_read() {
+    fn shipped_alerts_and_dashboard_parse() {
         let alerts = yaml_rust2::YamlLoader::load_from_str(ALERTS).expect("YAML");
         let rules = alerts[0]["groups"][0]["rules"].as_vec().expect("rules");
         assert!(
@@ -213,13 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn sessions_outlast_an_agent_that_is_absent_for_a_whole_lease() {
-        assert_eq!(for_lease(HAPROXY, 2_000), HAPROXY);
-        assert!(for_lease(HAPROXY, 8_000).contains("fastinter 500ms fall 18 "));
+    fn haproxy_checks_tolerate_a_full_lease() {
+        assert_eq!(adjust_checks_for_lease(HAPROXY, 2_000), HAPROXY);
+        assert!(adjust_checks_for_lease(HAPROXY, 8_000).contains("fastinter 500ms fall 18 "));
     }
 
     #[test]
-    fn the_shipped_file_gets_the_clusters_addresses() {
+    fn haproxy_config_uses_cluster_addresses() {
         let member = |name: &str, ip: &str| Member {
             name: name.to_owned(),
             postgres: format!("{ip}:5433"),

@@ -1,9 +1,9 @@
 //! `pgctl history`: lists each epoch with its time and cause.
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use proto::control::{EpochRecord, StonithProof};
 
 /// Show the history of failovers and switchovers, with cause, time until writable, timeline and LSN
@@ -25,12 +25,12 @@ pub struct Args {
     steps: bool,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let mut records = frame.session.cluster().await?.history;
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let mut records = ctx.session.cluster().await?.history;
     if let Some(last) = args.last {
         records.drain(..records.len().saturating_sub(last));
     }
-    if frame.format == Format::Json {
+    if ctx.format == Format::Json {
         return output::json(&records);
     }
     output::table(
@@ -69,24 +69,24 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     }
     for record in &records {
         for proof in &record.stonith {
-            output::line(turned_off(record.epoch, proof))?;
+            output::line(describe_power_off(record.epoch, proof))?;
         }
     }
     Ok(())
 }
 
-pub(super) fn turned_off(epoch: u64, proof: &StonithProof) -> String {
+pub(super) fn describe_power_off(epoch: u64, proof: &StonithProof) -> String {
     let code = proof
         .exit_code
         .map(|code| format!(", exit code {code}"))
         .unwrap_or_default();
-    let said = if proof.output.is_empty() {
+    let output_suffix = if proof.output.is_empty() {
         String::new()
     } else {
         format!(": {}", proof.output)
     };
     format!(
-        "{}: {}, the primary of epoch {epoch}, was turned off by {} with {}{code}{said}",
+        "{}: {}, the primary of epoch {epoch}, was turned off by {} with {}{code}{output_suffix}",
         utc(proof.at_unix_ms),
         proof.node,
         proof.by,
@@ -98,7 +98,7 @@ pub(super) fn row(record: &EpochRecord) -> Vec<String> {
     // The timestamps come from different nodes' clocks, so a negative difference is shown as zero.
     let took = record
         .opened_at_unix_ms
-        .map(|opened| span(opened.saturating_sub(record.granted_at_unix_ms)));
+        .map(|opened| format_duration(opened.saturating_sub(record.granted_at_unix_ms)));
     vec![
         record.epoch.to_string(),
         record.holder.clone(),

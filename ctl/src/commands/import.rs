@@ -19,11 +19,11 @@ Examples:
   pgctl import patroni n1.yml n2.yml n3.yml --dynamic dynamic.yml --into new")]
 pub struct Args {
     #[command(subcommand)]
-    from: From,
+    from: ImportSource,
 }
 
 #[derive(Debug, Subcommand)]
-enum From {
+enum ImportSource {
     /// Convert the Patroni configuration files of all nodes and the dynamic configuration
     #[command(after_help = "\
 Writes NODE.toml for each node, and settings.sh, which applies Patroni's cluster-wide settings to the running cluster.
@@ -54,7 +54,7 @@ struct Report {
 }
 
 pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
-    let From::Patroni { files, dynamic, into } = &args.from;
+    let ImportSource::Patroni { files, dynamic, into } = &args.from;
     let read = |path: &PathBuf| {
         let text = limits::read_to_string(path);
         text.map_err(|error| Failure::usage(format!("could not read file \"{}\": {error}", path.display())))

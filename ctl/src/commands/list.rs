@@ -1,11 +1,11 @@
 //! `pgctl list`: shows the members in a table.
 
-use super::Frame;
-use super::site::said;
+use super::CommandContext;
+use super::site::describe_site;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
 use crate::quantity::quantity;
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use agent_core::units::Unit;
 use proto::control::{Cluster, Member};
 use std::io::IsTerminal;
@@ -25,15 +25,15 @@ pub struct Args {
     watch: Option<u64>,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let Some(seconds) = args.watch else {
-        return show(frame).await;
+        return show(ctx).await;
     };
     loop {
-        if frame.format == Format::Table && std::io::stdout().is_terminal() {
+        if ctx.format == Format::Table && std::io::stdout().is_terminal() {
             output::clear_screen()?;
         }
-        match show(frame).await {
+        match show(ctx).await {
             // Keep watching, because the cluster may be reachable at the next refresh.
             Err(failure @ (Failure::Unreachable { .. } | Failure::Refused { .. })) => {
                 failure.report();
@@ -44,9 +44,9 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     }
 }
 
-async fn show(frame: &Frame) -> Result<(), Failure> {
-    let cluster = frame.session.cluster().await?;
-    if frame.format == Format::Json {
+async fn show(ctx: &CommandContext) -> Result<(), Failure> {
+    let cluster = ctx.session.cluster().await?;
+    if ctx.format == Format::Json {
         return output::json(&cluster);
     }
     output::line(headline(&cluster))?;
@@ -70,7 +70,7 @@ async fn show(frame: &Frame) -> Result<(), Failure> {
 /// Summarizes the cluster's state in one line.
 pub fn headline(cluster: &Cluster) -> String {
     if let Some(site) = cluster.site.as_ref().filter(|site| site.phase != "stopping") {
-        return format!("{}: read-only, {}", cluster.name, said(site));
+        return format!("{}: read-only, {}", cluster.name, describe_site(site));
     }
     let holder = if cluster.holder.is_empty() {
         "no primary yet".to_owned()
@@ -133,7 +133,7 @@ pub fn notes(member: &Member) -> Vec<String> {
     if member.state == "silent"
         && let Some(age) = member.report_age_ms
     {
-        notes.push(format!("last report {} ago", span(age)));
+        notes.push(format!("last report {} ago", format_duration(age)));
     }
     if !member.trouble.is_empty() {
         notes.push(member.trouble.clone());

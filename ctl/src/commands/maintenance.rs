@@ -3,7 +3,7 @@
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::server::{Server, cause, is_true};
-use crate::wall_time::lasting;
+use crate::wall_time::parse_duration;
 use clap::ValueEnum;
 use pg_client::Client;
 use pg_quote::identifier as name;
@@ -23,7 +23,7 @@ Examples:
 pub struct Args {
     /// Operation to run
     #[arg(value_enum)]
-    what: What,
+    what: Operation,
     /// Connection string of the primary, as in psql
     #[arg(default_value = "")]
     string: String,
@@ -31,12 +31,12 @@ pub struct Args {
     #[arg(long, value_name = "NAME")]
     database: Vec<String>,
     /// Do not start another table after this duration, such as 30min or 4h
-    #[arg(long = "for", value_name = "TIME", value_parser = lasting)]
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
     lasts: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum What {
+enum Operation {
     /// Remove dead rows and freeze old transaction IDs
     Vacuum,
     /// Update planner statistics
@@ -44,7 +44,7 @@ enum What {
 }
 
 #[derive(Serialize)]
-struct Table {
+struct TableResult {
     database: String,
     table: String,
     seconds: f64,
@@ -53,7 +53,7 @@ struct Table {
 }
 
 /// Session settings that throttle I/O as autovacuum does.
-const GENTLY: &str = "SET vacuum_cost_delay = '2ms'; SET vacuum_cost_limit = 400; SET statement_timeout = 0; SET lock_timeout = '2s'";
+const THROTTLE_SQL: &str = "SET vacuum_cost_delay = '2ms'; SET vacuum_cost_limit = 400; SET statement_timeout = 0; SET lock_timeout = '2s'";
 const DATABASES: &str = "SELECT datname::text FROM pg_database WHERE datallowconn AND datname <> 'template0' ORDER BY age(datfrozenxid) DESC";
 /// Selects tables with a high XID age or a tenth of autovacuum's default dead-row fraction. The former come first, then
 /// those with the most dead rows.
@@ -70,22 +70,22 @@ const TO_ANALYZE: &str =
        AND (coalesce(s.last_analyze, s.last_autoanalyze) IS NULL OR s.n_mod_since_analyze > 50 + 0.02 * greatest(c.reltuples, 0))
      ORDER BY c.relpages DESC";
 /// Returns true if the replay lag of every streaming standby is below 256 MB.
-const MAY_GO_ON: &str = "SELECT coalesce(max(pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)), 0) < 256 * 1024 * 1024 \
+const STANDBYS_CAUGHT_UP: &str = "SELECT coalesce(max(pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)), 0) < 256 * 1024 * 1024 \
                          FROM pg_stat_replication WHERE state = 'streaming'";
 const IS_PRIMARY: &str = "SELECT NOT pg_is_in_recovery()";
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
-    let begun = Instant::now();
-    let server = Server::of(&args.string)?;
+    let run_started = Instant::now();
+    let server = Server::parse(&args.string)?;
     let client = server.connect(None).await?;
-    if !ask(&client, IS_PRIMARY).await? {
+    if !query_bool(&client, IS_PRIMARY).await? {
         return Err(Failure::Refused {
             id: "not-the-primary".to_owned(),
             message: "cannot run maintenance on a standby".to_owned(),
-            next: "Run the command on the primary (see \"pgctl list\"). Its changes are replicated to the standbys.".to_owned(),
+            hint: "Run the command on the primary (see \"pgctl list\"). Its changes are replicated to the standbys.".to_owned(),
         });
     }
-    let mut databases = texts(&client, DATABASES).await?;
+    let mut databases = query_strings(&client, DATABASES).await?;
     databases.retain(|row| args.database.is_empty() || args.database.contains(&row[0]));
     if databases.is_empty() {
         return Err(Failure::usage(
@@ -93,34 +93,34 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         ));
     }
     let (tables, verb) = match args.what {
-        What::Vacuum => (TO_VACUUM, "VACUUM (ANALYZE, SKIP_LOCKED)"),
-        What::Analyze => (TO_ANALYZE, "ANALYZE (SKIP_LOCKED)"),
+        Operation::Vacuum => (TO_VACUUM, "VACUUM (ANALYZE, SKIP_LOCKED)"),
+        Operation::Analyze => (TO_ANALYZE, "ANALYZE (SKIP_LOCKED)"),
     };
     let mut done = 0;
     for database in databases.iter().map(|row| &row[0]) {
         let client = server.connect(Some(database)).await?;
-        client.rows(GENTLY).await.map_err(|error| gone(done, &error))?;
-        for table in texts(&client, tables).await? {
-            if args.lasts.is_some_and(|lasts| begun.elapsed() >= lasts) {
+        client.rows(THROTTLE_SQL).await.map_err(|error| connection_error(done, &error))?;
+        for table in query_strings(&client, tables).await? {
+            if args.lasts.is_some_and(|lasts| run_started.elapsed() >= lasts) {
                 eprintln!("time limit reached; run the command again to continue");
                 return Ok(());
             }
             let quoted = format!("{}.{}", name(&table[0]), name(&table[1]));
-            until_standbys_are_near(&client, done).await?;
+            wait_for_standbys(&client, done).await?;
             let started = Instant::now();
             // Use the user's search path, because index expressions can depend on it. They run as the table's owner.
             let outcome = client.rows_with_user_path(&format!("{verb} {quoted}")).await;
             let problem = match outcome {
                 Ok(_) => String::new(),
                 Err(error) if client.is_closed() || error.as_db_error().is_none() => {
-                    return Err(gone(done, &error));
+                    return Err(connection_error(done, &error));
                 }
                 Err(error) => cause(&error),
             };
             done += 1;
             show(
                 format,
-                Table {
+                TableResult {
                     database: database.clone(),
                     table: quoted,
                     seconds: started.elapsed().as_secs_f64(),
@@ -135,7 +135,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-fn show(format: Format, table: Table) -> Result<(), Failure> {
+fn show(format: Format, table: TableResult) -> Result<(), Failure> {
     match format {
         Format::Json => output::json_line(&table),
         Format::Table => output::line(format!(
@@ -150,19 +150,19 @@ fn show(format: Format, table: Table) -> Result<(), Failure> {
 }
 
 /// Waits until the standbys' replay lag is low, so that maintenance does not delay a failover.
-async fn until_standbys_are_near(client: &Client, done: usize) -> Result<(), Failure> {
-    let mut told = false;
-    while !ask(client, MAY_GO_ON).await.map_err(|_| stopped(done))? {
-        if !told {
+async fn wait_for_standbys(client: &Client, done: usize) -> Result<(), Failure> {
+    let mut reported = false;
+    while !query_bool(client, STANDBYS_CAUGHT_UP).await.map_err(|_| connection_lost(done))? {
+        if !reported {
             eprintln!("waiting for a standby to catch up");
-            told = true;
+            reported = true;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     Ok(())
 }
 
-async fn ask(client: &Client, sql: &str) -> Result<bool, Failure> {
+async fn query_bool(client: &Client, sql: &str) -> Result<bool, Failure> {
     client
         .rows(sql)
         .await
@@ -170,7 +170,7 @@ async fn ask(client: &Client, sql: &str) -> Result<bool, Failure> {
         .map_err(|error| Failure::refused("no-answer", cause(&error)))
 }
 
-async fn texts(client: &Client, sql: &str) -> Result<Vec<Vec<String>>, Failure> {
+async fn query_strings(client: &Client, sql: &str) -> Result<Vec<Vec<String>>, Failure> {
     let rows = client.rows(sql).await;
     let rows = rows.map_err(|error| Failure::refused("no-answer", cause(&error)))?;
     let rows = rows
@@ -179,17 +179,17 @@ async fn texts(client: &Client, sql: &str) -> Result<Vec<Vec<String>>, Failure> 
     Ok(rows.collect())
 }
 
-fn gone(done: usize, error: &tokio_postgres::Error) -> Failure {
+fn connection_error(done: usize, error: &tokio_postgres::Error) -> Failure {
     eprintln!("{}", cause(error));
-    stopped(done)
+    connection_lost(done)
 }
 
-fn stopped(done: usize) -> Failure {
+fn connection_lost(done: usize) -> Failure {
     Failure::Refused {
         id: "server-went-away".to_owned(),
         message: format!(
             "connection to the server was lost after {done} tables, possibly due to a switchover"
         ),
-        next: "Run the command again on the current primary (see \"pgctl list\").".to_owned(),
+        hint: "Run the command again on the current primary (see \"pgctl list\").".to_owned(),
     }
 }

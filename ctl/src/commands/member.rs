@@ -1,11 +1,11 @@
 //! `pgctl member`: manages the cluster's membership.
 
-use super::Frame;
+use super::CommandContext;
 use super::pause::report;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm, or_dash, text_or_dash};
 use crate::session::{Client, Intent, Session};
-use crate::wall_time::{Ends, span};
+use crate::wall_time::{ExpiryArgs, format_duration};
 use clap::{Subcommand, ValueEnum};
 use proto::control::{AddMemberRequest, MaintenanceRequest, Member, RemoveMemberRequest, TagMemberRequest};
 use std::time::Duration;
@@ -72,10 +72,10 @@ Examples:
         /// New state of maintenance mode
         switch: Switch,
         #[command(flatten)]
-        ends: Ends,
+        ends: ExpiryArgs,
     },
     /// Set or remove a node's tags; they override the tags in its node.toml
-    #[command(after_help = TAGS)]
+    #[command(after_help = TAGS_HELP)]
     Tag {
         /// Node name
         name: String,
@@ -88,7 +88,7 @@ Examples:
     },
 }
 
-const TAGS: &str = "\
+const TAGS_HELP: &str = "\
 The agents interpret these tags. Other tags can be used in health checks (/replica?tag_NAME=VALUE):
   nofailover=true          never promote the node automatically
   failover_priority=N      among nodes with every commit, promote the highest (default: 1; 0: never)
@@ -108,9 +108,9 @@ enum Switch {
     Off,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     match &args.verb {
-        Verb::List => list(frame).await,
+        Verb::List => list(ctx).await,
         Verb::Add {
             name,
             peer,
@@ -124,9 +124,9 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 peer: peer.clone(),
                 witness: *witness,
                 nofailover: *nofailover,
-                tags: tags.iter().map(|tag| pair(tag)).collect::<Result<_, _>>()?,
+                tags: tags.iter().map(|tag| parse_tag(tag)).collect::<Result<_, _>>()?,
             };
-            add(frame, request).await
+            add(ctx, request).await
         }
         Verb::Remove { name, yes } => {
             confirm(&format!("Remove {name} from the cluster permanently?"), *yes)?;
@@ -134,25 +134,25 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 request: Session::request_id(),
                 name: name.clone(),
             };
-            let ask = async |mut client: Client| client.remove_member(request.clone()).await;
-            let session = frame.session.clone().at_least(REMOVAL_TIMEOUT);
-            let change = session.call(Intent::Write, ask).await?;
-            let done = format!(
+            let rpc = async |mut client: Client| client.remove_member(request.clone()).await;
+            let session = ctx.session.clone().with_min_timeout(REMOVAL_TIMEOUT);
+            let change = session.call(Intent::Write, rpc).await?;
+            let message = format!(
                 "node \"{name}\" removed; stop its agent, and empty its state directory before adding it again"
             );
-            report(frame, &change, &done, "the node is not a member")
+            report(ctx, &change, &message, "the node is not a member")
         }
         Verb::Tag { name, tags, unset } => {
             let request = TagMemberRequest {
                 request: Session::request_id(),
                 name: name.clone(),
-                set: tags.iter().map(|tag| pair(tag)).collect::<Result<_, _>>()?,
+                set: tags.iter().map(|tag| parse_tag(tag)).collect::<Result<_, _>>()?,
                 unset: unset.clone(),
             };
-            let ask = async |mut client: Client| client.tag_member(request.clone()).await;
-            let change = frame.session.call(Intent::Write, ask).await?;
+            let rpc = async |mut client: Client| client.tag_member(request.clone()).await;
+            let change = ctx.session.call(Intent::Write, rpc).await?;
             report(
-                frame,
+                ctx,
                 &change,
                 &format!("tags of node \"{name}\" updated"),
                 "tags are unchanged",
@@ -166,15 +166,15 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
                 on,
                 until_unix_ms: ends.unix_ms()?,
             };
-            let ask = async |mut client: Client| client.maintenance(request.clone()).await;
-            let change = frame.session.call(Intent::Write, ask).await?;
+            let rpc = async |mut client: Client| client.maintenance(request.clone()).await;
+            let change = ctx.session.call(Intent::Write, rpc).await?;
             let state = if on {
                 "in maintenance mode and excluded from automatic decisions"
             } else {
                 "no longer in maintenance mode"
             };
             report(
-                frame,
+                ctx,
                 &change,
                 &format!("{name} is {state}"),
                 "maintenance mode is unchanged",
@@ -183,10 +183,10 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     }
 }
 
-async fn add(frame: &Frame, request: AddMemberRequest) -> Result<(), Failure> {
-    let ask = async |mut client: Client| client.add_member(request.clone()).await;
-    let added = frame.session.call(Intent::Write, ask).await?;
-    match frame.format {
+async fn add(ctx: &CommandContext, request: AddMemberRequest) -> Result<(), Failure> {
+    let rpc = async |mut client: Client| client.add_member(request.clone()).await;
+    let added = ctx.session.call(Intent::Write, rpc).await?;
+    match ctx.format {
         Format::Json => output::json(&added),
         Format::Table => output::line(format!(
             "node \"{}\" added with ID {}; start its agent, which becomes a voter once it has caught up",
@@ -195,9 +195,9 @@ async fn add(frame: &Frame, request: AddMemberRequest) -> Result<(), Failure> {
     }
 }
 
-async fn list(frame: &Frame) -> Result<(), Failure> {
-    let members = frame.session.cluster().await?.members;
-    if frame.format == Format::Json {
+async fn list(ctx: &CommandContext) -> Result<(), Failure> {
+    let members = ctx.session.cluster().await?.members;
+    if ctx.format == Format::Json {
         return output::json(&members);
     }
     let row = |member: &Member| {
@@ -218,7 +218,7 @@ async fn list(frame: &Frame) -> Result<(), Failure> {
             member.peer.clone(),
             text_or_dash(&member.http),
             text_or_dash(&member.postgres),
-            or_dash(member.report_age_ms.map(span)),
+            or_dash(member.report_age_ms.map(format_duration)),
             text_or_dash(&member.agent_version),
             text_or_dash(&tags.join(" ")),
         ]
@@ -238,7 +238,7 @@ async fn list(frame: &Frame) -> Result<(), Failure> {
     output::table(&headings, members.iter().map(row))
 }
 
-fn pair(text: &str) -> Result<(String, String), Failure> {
+fn parse_tag(text: &str) -> Result<(String, String), Failure> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
         _ => Err(Failure::usage(format!(

@@ -42,7 +42,7 @@ pub mod site;
 pub mod status;
 pub mod subscription;
 pub mod switchover;
-mod through;
+mod select_agent;
 pub mod top;
 pub mod topology;
 pub mod unfence;
@@ -51,7 +51,7 @@ pub mod version;
 pub mod wal;
 
 #[cfg(test)]
-mod odd_answers_tests;
+mod bad_reply_tests;
 
 use crate::cli::{Cli, Command, Globals};
 use crate::failure::Failure;
@@ -61,13 +61,13 @@ use proto::control::{Cluster, Member};
 use std::process::ExitCode;
 
 /// The session and output format for commands that talk to the cluster.
-pub struct Frame {
+pub struct CommandContext {
     pub session: Session,
     pub format: Format,
 }
 
 /// Returns the named data nodes, or all data nodes if `named` is empty.
-fn with_servers<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&'a Member>, Failure> {
+fn select_data_nodes<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&'a Member>, Failure> {
     let servers: Vec<&Member> = cluster
         .members
         .iter()
@@ -83,8 +83,8 @@ fn with_servers<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&'a Me
             known.join(", ")
         )));
     }
-    let wanted = |member: &&Member| named.is_empty() || named.contains(&member.name);
-    Ok(servers.into_iter().filter(wanted).collect())
+    let is_selected = |member: &&Member| named.is_empty() || named.contains(&member.name);
+    Ok(servers.into_iter().filter(is_selected).collect())
 }
 
 /// Runs the selected command.
@@ -97,43 +97,43 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         output: cli.output,
         timeout: cli.timeout,
     };
-    let frame = || {
-        Ok::<_, Failure>(Frame {
+    let ctx = || {
+        Ok::<_, Failure>(CommandContext {
             session: globals().session()?,
             format: cli.output,
         })
     };
-    let done = match cli.command {
-        Command::List(args) => list::run(&frame()?, &args).await,
-        Command::Topology(args) => topology::run(&frame()?, &args).await,
+    let result = match cli.command {
+        Command::List(args) => list::run(&ctx()?, &args).await,
+        Command::Topology(args) => topology::run(&ctx()?, &args).await,
         Command::Status(args) if args.nagios => {
-            return safety::check(async { frame()?.session.cluster().await }.await);
+            return safety::check(async { ctx()?.session.cluster().await }.await);
         }
         Command::Init(args) => setup::init(globals(), &args).await,
         Command::Join(args) => setup::join(globals(), &args).await,
         Command::Logs(args) => logs::run(&args).await,
         Command::Man(args) => man::run(&args),
-        Command::Status(args) => status::run(&frame()?, &args).await,
-        Command::Switchover(args) => switchover::run(&frame()?, &args).await,
-        Command::Failover(args) => failover::run(&frame()?, &args).await,
-        Command::Restart(args) => restart::run(&frame()?, &args).await,
-        Command::Site(args) => site::run(&frame()?, &args).await,
-        Command::Reload(args) => reload::run(&frame()?, &args).await,
-        Command::Reinit(args) => reinit::run(&frame()?, &args).await,
-        Command::Procedure(args) => procedure::run(&frame()?, &args).await,
-        Command::Top(args) => top::run(&frame()?, &args).await,
-        Command::Generate(args) => generate::run(frame, &args).await,
+        Command::Status(args) => status::run(&ctx()?, &args).await,
+        Command::Switchover(args) => switchover::run(&ctx()?, &args).await,
+        Command::Failover(args) => failover::run(&ctx()?, &args).await,
+        Command::Restart(args) => restart::run(&ctx()?, &args).await,
+        Command::Site(args) => site::run(&ctx()?, &args).await,
+        Command::Reload(args) => reload::run(&ctx()?, &args).await,
+        Command::Reinit(args) => reinit::run(&ctx()?, &args).await,
+        Command::Procedure(args) => procedure::run(&ctx()?, &args).await,
+        Command::Top(args) => top::run(&ctx()?, &args).await,
+        Command::Generate(args) => generate::run(ctx, &args).await,
         Command::Import(args) => import::run(cli.output, &args),
-        Command::Fence(args) => fence::run(&frame()?, &args).await,
-        Command::Unfence(args) => unfence::run(&frame()?, &args).await,
-        Command::Explain(args) => explain::run(&frame()?, &args).await,
-        Command::History(args) => history::run(&frame()?, &args).await,
-        Command::Events(args) => events::run(&frame()?, &args).await,
-        Command::Pause(args) => pause::run(&frame()?, &args).await,
-        Command::Resume(args) => resume::run(&frame()?, &args).await,
+        Command::Fence(args) => fence::run(&ctx()?, &args).await,
+        Command::Unfence(args) => unfence::run(&ctx()?, &args).await,
+        Command::Explain(args) => explain::run(&ctx()?, &args).await,
+        Command::History(args) => history::run(&ctx()?, &args).await,
+        Command::Events(args) => events::run(&ctx()?, &args).await,
+        Command::Pause(args) => pause::run(&ctx()?, &args).await,
+        Command::Resume(args) => resume::run(&ctx()?, &args).await,
         // The context is created lazily, because `config check --profile` needs no agent.
-        Command::Config(args) => config::run(frame, cli.output, &args).await,
-        Command::Member(args) => member::run(&frame()?, &args).await,
+        Command::Config(args) => config::run(ctx, cli.output, &args).await,
+        Command::Member(args) => member::run(&ctx()?, &args).await,
         // Commands that take `globals` can also work without an agent.
         Command::Backup(args) => backup::run(&globals(), &args).await,
         Command::Wal(args) => wal::run(&globals(), &args).await,
@@ -143,13 +143,13 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Upgrade(args) => upgrade::run(&globals(), &args).await,
         // The linter has its own exit codes and needs no agent.
         Command::Ddl(args) => return ddl::run(&globals(), &args).await,
-        Command::Dsn(args) => dsn::run(frame, cli.output, &args).await,
+        Command::Dsn(args) => dsn::run(ctx, cli.output, &args).await,
         // `ping` uses the exit codes of pg_isready.
         Command::Ping(args) => return ping::run(cli.output, &args).await,
-        Command::Psql(args) => psql::run(&frame()?, &args).await,
+        Command::Psql(args) => psql::run(&ctx()?, &args).await,
         // Findings set the exit code, but are not errors of these commands.
-        Command::Audit(args) => return audit::run(frame, cli.output, &args).await,
-        Command::Doctor(args) => return doctor::run(frame, cli.output, &args).await,
+        Command::Audit(args) => return audit::run(ctx, cli.output, &args).await,
+        Command::Doctor(args) => return doctor::run(ctx, cli.output, &args).await,
         Command::Maintenance(args) => maintenance::run(cli.output, &args).await,
         Command::Publication(args) => publication::run(cli.output, &args).await,
         Command::Subscription(args) => subscription::run(cli.output, &args).await,
@@ -158,7 +158,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Secret(args) => secret::run(globals(), &args).await,
         Command::Access(args) => access::run(&globals(), &args).await,
         Command::Completions(args) => completions::run(&args),
-        Command::Version(args) => version::run(frame, cli.output, &args).await,
+        Command::Version(args) => version::run(ctx, cli.output, &args).await,
     };
-    done.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }

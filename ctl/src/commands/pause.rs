@@ -1,10 +1,10 @@
 //! `pgctl pause`: disables automatic failover.
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Intent, Session};
-use crate::wall_time::{Ends, utc};
+use crate::wall_time::{ExpiryArgs, utc};
 use proto::control::{Change, PauseRequest};
 
 /// Disable automatic failover until `pgctl resume`
@@ -18,23 +18,23 @@ pub struct Args {
     #[arg(long, default_value = "no reason was given")]
     reason: String,
     #[command(flatten)]
-    ends: Ends,
+    ends: ExpiryArgs,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let request = PauseRequest {
         request: Session::request_id(),
         reason: args.reason.clone(),
         until_unix_ms: args.ends.unix_ms()?,
     };
-    let ask = async |mut client: crate::session::Client| client.pause(request.clone()).await;
-    let change = frame.session.call(Intent::Write, ask).await?;
+    let rpc = async |mut client: crate::session::Client| client.pause(request.clone()).await;
+    let change = ctx.session.call(Intent::Write, rpc).await?;
     let until = match request.until_unix_ms {
         0 => "`pgctl resume`".to_owned(),
         until => format!("{}, or `pgctl resume`", utc(until)),
     };
     report(
-        frame,
+        ctx,
         &change,
         &format!("paused: automatic failover is disabled until {until}"),
         "the cluster is already paused",
@@ -42,8 +42,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
 }
 
 /// Prints `done` if the request changed anything, and `unchanged` otherwise.
-pub fn report(frame: &Frame, change: &Change, done: &str, unchanged: &str) -> Result<(), Failure> {
-    match frame.format {
+pub fn report(ctx: &CommandContext, change: &Change, done: &str, unchanged: &str) -> Result<(), Failure> {
+    match ctx.format {
         Format::Json => output::json(change),
         Format::Table => output::line(if change.changed { done } else { unchanged }),
     }

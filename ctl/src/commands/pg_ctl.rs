@@ -19,7 +19,7 @@ const VERBS: [&str; 11] = [
 const OPTIONS: [&str; 7] = ["-m", "--mode", "-w", "-W", "-l", "-s", "-t"];
 
 /// Returns a hint if `arguments` are meant for `pg_ctl`. The first argument is the program name.
-pub fn pointer(arguments: &[String]) -> Option<String> {
+pub fn pg_ctl_hint(arguments: &[String]) -> Option<String> {
     let words = arguments.get(1..).unwrap_or_default();
     let data_dir = words
         .iter()
@@ -29,13 +29,13 @@ pub fn pointer(arguments: &[String]) -> Option<String> {
         .find(|word| !word.starts_with('-'))
         .filter(|word| VERBS.contains(&word.as_str()))
         .filter(|verb| {
-            let ours = matches!(verb.as_str(), "restart" | "reload" | "init");
-            !ours || words.iter().any(|word| OPTIONS.contains(&word.as_str()))
+            let is_pgctl_command = matches!(verb.as_str(), "restart" | "reload" | "init");
+            !is_pgctl_command || words.iter().any(|word| OPTIONS.contains(&word.as_str()))
         });
     if !data_dir && verb.is_none() {
         return None;
     }
-    let instead = match verb.map(String::as_str) {
+    let advice = match verb.map(String::as_str) {
         Some("promote") => "change the primary with \"pgctl switchover --to NODE\".",
         Some("reload") => "reload the configuration with \"pgctl reload\".",
         Some("initdb" | "init") => "run \"pgctl init\" without pg_ctl's options on the first node.",
@@ -43,7 +43,7 @@ pub fn pointer(arguments: &[String]) -> Option<String> {
     };
     Some(format!(
         "pgctl manages a cluster; to control a single server, use PostgreSQL's pg_ctl: pg_ctl {}\n  \
-         The agent restarts a server that is stopped outside pgctl.\n  In a cluster, {instead}",
+         The agent restarts a server that is stopped outside pgctl.\n  In a cluster, {advice}",
         words.join(" ")
     ))
 }
@@ -52,12 +52,12 @@ pub fn pointer(arguments: &[String]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn pointed(line: &str) -> bool {
-        pointer(&line.split(' ').map(str::to_owned).collect::<Vec<_>>()).is_some()
+    fn gets_hint(line: &str) -> bool {
+        pg_ctl_hint(&line.split(' ').map(str::to_owned).collect::<Vec<_>>()).is_some()
     }
 
     #[test]
-    fn what_is_meant_for_pg_ctl_is_pointed_there() {
+    fn pg_ctl_commands_get_a_hint() {
         for line in [
             "pgctl start",
             "pgctl -D /data start",
@@ -66,12 +66,12 @@ mod tests {
             "pgctl initdb",
             "pgctl restart -m fast",
         ] {
-            assert!(pointed(line), "{line}");
+            assert!(gets_hint(line), "{line}");
         }
     }
 
     #[test]
-    fn our_own_commands_are_not() {
+    fn pgctl_commands_get_no_hint() {
         for line in [
             "pgctl",
             "pgctl list",
@@ -83,7 +83,7 @@ mod tests {
             "pgctl restart --pending",
             "pgctl reload n2",
         ] {
-            assert!(!pointed(line), "{line}");
+            assert!(!gets_hint(line), "{line}");
         }
     }
 }

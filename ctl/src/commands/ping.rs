@@ -29,27 +29,27 @@ pub struct Args {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Answer {
+enum PingStatus {
     Accepting,
     Rejecting,
     NoResponse,
     NoAttempt,
 }
 
-impl Answer {
-    fn told(self) -> (u8, &'static str) {
+impl PingStatus {
+    fn exit_code_and_text(self) -> (u8, &'static str) {
         match self {
-            Answer::Accepting => (0, "accepting connections"),
-            Answer::Rejecting => (1, "rejecting connections"),
-            Answer::NoResponse => (2, "no response"),
-            Answer::NoAttempt => (3, "no attempt"),
+            PingStatus::Accepting => (0, "accepting connections"),
+            PingStatus::Rejecting => (1, "rejecting connections"),
+            PingStatus::NoResponse => (2, "no response"),
+            PingStatus::NoAttempt => (3, "no attempt"),
         }
     }
 }
 
 #[derive(Serialize)]
-struct Pinged {
-    answer: Answer,
+struct PingOutput {
+    answer: PingStatus,
 }
 
 /// The default of pg_isready, in seconds.
@@ -62,18 +62,18 @@ pub async fn run(format: Format, args: &Args) -> Result<ExitCode, Failure> {
             .ping()
             .await
         {
-            Ping::Accepting => Answer::Accepting,
-            Ping::Rejecting => Answer::Rejecting,
-            Ping::NoResponse => Answer::NoResponse,
+            Ping::Accepting => PingStatus::Accepting,
+            Ping::Rejecting => PingStatus::Rejecting,
+            Ping::NoResponse => PingStatus::NoResponse,
         },
         Err(error) => {
             eprintln!("pgctl: {error}");
-            Answer::NoAttempt
+            PingStatus::NoAttempt
         }
     };
-    let (code, text) = answer.told();
+    let (code, text) = answer.exit_code_and_text();
     match format {
-        Format::Json => output::json(&Pinged { answer })?,
+        Format::Json => output::json(&PingOutput { answer })?,
         Format::Table => output::line(text)?,
     }
     Ok(ExitCode::from(code))

@@ -2,7 +2,7 @@
 
 mod display;
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, confirm};
 use crate::session::{Intent, Session};
@@ -89,33 +89,33 @@ fn selector(text: &str) -> Result<Selector, String> {
 
 pub(super) type Client = ProceduresClient<Channel>;
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let session = &frame.session;
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let session = &ctx.session;
     let control = |id| ControlRequest {
         request: Session::request_id(),
         id,
     };
     let procedure = match &args.command {
-        Command::List { all } => return display::list(frame.format, &list(session, *all).await?),
+        Command::List { all } => return display::list(ctx.format, &list(session, *all).await?),
         Command::Show(target) => find(session, target).await?,
         Command::Watch(target) => {
             let found = find(session, target).await?;
-            let ended = watch(session, by_id(found.id), |now| match frame.format {
-                Format::Json => output::json_line(now),
-                Format::Table => output::one_line(display::summary(now)),
+            let ended = watch(session, by_id(found.id), |current| match ctx.format {
+                Format::Json => output::json_line(current),
+                Format::Table => output::one_line(display::summary(current)),
             });
-            return expect(&ended.await?, State::Succeeded);
+            return expect_state(&ended.await?, State::Succeeded);
         }
         Command::Pause(target) => {
             let request = control(find(session, target).await?.id);
-            ask(session, Intent::Write, async |mut client| {
+            call_procedures(session, Intent::Write, async |mut client| {
                 client.pause(request.clone()).await
             })
             .await?
         }
         Command::Resume(target) => {
             let request = control(find(session, target).await?.id);
-            ask(session, Intent::Write, async |mut client| {
+            call_procedures(session, Intent::Write, async |mut client| {
                 client.resume(request.clone()).await
             })
             .await?
@@ -124,27 +124,27 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             let found = find(session, target).await?;
             confirm(&format!("Cancel {}?", display::title(&found)), *yes)?;
             let request = control(found.id);
-            let mut now = ask(session, Intent::Write, async |mut client| {
+            let mut current = call_procedures(session, Intent::Write, async |mut client| {
                 client.cancel(request.clone()).await
             })
             .await?;
             if !no_wait {
-                now = watch(session, by_id(found.id), |_| Ok(())).await?;
-                expect(&now, State::Canceled)?;
+                current = watch(session, by_id(found.id), |_| Ok(())).await?;
+                expect_state(&current, State::Canceled)?;
             }
-            now
+            current
         }
     };
-    display::show(frame.format, &procedure)
+    display::show(ctx.format, &procedure)
 }
 
-pub(super) async fn ask<T>(
+pub(super) async fn call_procedures<T>(
     session: &Session,
     intent: Intent,
-    ask: impl AsyncFn(Client) -> Result<Response<T>, Status>,
+    rpc: impl AsyncFn(Client) -> Result<Response<T>, Status>,
 ) -> Result<T, Failure> {
     session
-        .call_over(intent, async |channel| ask(Client::new(channel)).await)
+        .call_with_channel(intent, async |channel| rpc(Client::new(channel)).await)
         .await
 }
 
@@ -160,7 +160,7 @@ pub(super) async fn running(session: &Session) -> Vec<String> {
 }
 
 async fn list(session: &Session, all: bool) -> Result<ListReply, Failure> {
-    ask(session, Intent::Read, async |mut client| {
+    call_procedures(session, Intent::Read, async |mut client| {
         client.list(ListRequest { all }).await
     })
     .await
@@ -174,7 +174,7 @@ pub(super) async fn newest(session: &Session, kind: Kind) -> Option<Procedure> {
 }
 
 async fn get(session: &Session, request: &GetRequest) -> Result<Procedure, Failure> {
-    ask(session, Intent::Read, async |mut client| {
+    call_procedures(session, Intent::Read, async |mut client| {
         client.get(request.clone()).await
     })
     .await
@@ -208,7 +208,7 @@ async fn find(session: &Session, target: &Target) -> Result<Procedure, Failure> 
         Some(_) => Err(Failure::Refused {
             id: "not-understood-by-all".to_owned(),
             message: "not every agent supports procedures".to_owned(),
-            next: "Upgrade the agents that \"pgctl status\" lists as outdated.".to_owned(),
+            hint: "Upgrade the agents that \"pgctl status\" lists as outdated.".to_owned(),
         }),
         None => Err(Failure::refused(
             "no-such-procedure",
@@ -227,27 +227,27 @@ pub(super) async fn watch(
     let (mut answered, mut last, mut meter) = (Instant::now(), None, None);
     loop {
         match get(session, &selector).await {
-            Ok(now) => {
+            Ok(current) => {
                 answered = Instant::now();
-                let stage = Some((now.state, now.step.clone(), now.error.clone()));
+                let stage = Some((current.state, current.step.clone(), current.error.clone()));
                 if stage != last {
                     (last, meter) = (stage, None);
-                    changed(&now)?;
+                    changed(&current)?;
                 }
-                if now.ended_unix_ms.is_some() {
+                if current.ended_unix_ms.is_some() {
                     session.wait_until_visible().await;
-                    return Ok(now);
+                    return Ok(current);
                 }
-                if let Some(progress) = &now.progress {
+                if let Some(progress) = &current.progress {
                     meter
-                        .get_or_insert_with(|| Meter::of(&now.step))
-                        .tell(display::progress(progress));
+                        .get_or_insert_with(|| Meter::new(&current.step))
+                        .update(display::progress(progress));
                 }
             }
             Err(failure) if answered.elapsed() > RECONNECT_TIMEOUT => {
                 return Err(Failure::Unknown {
                     message: format!("could not read the state of the procedure: {}", failure.message()),
-                    next: "The procedure continues. Check \"pgctl procedure list --all\".".to_owned(),
+                    hint: "The procedure continues. Check \"pgctl procedure list --all\".".to_owned(),
                 });
             }
             Err(_) => {}
@@ -256,7 +256,7 @@ pub(super) async fn watch(
     }
 }
 
-fn expect(ended: &Procedure, state: State) -> Result<(), Failure> {
+fn expect_state(ended: &Procedure, state: State) -> Result<(), Failure> {
     if ended.state() == state {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! `pgctl psql`: runs psql against the primary or another selected server.
 
-use super::Frame;
-use super::dsn::{self, Wanted};
+use super::CommandContext;
+use super::dsn::{self, DsnOptions};
 use crate::failure::Failure;
 use crate::local_node::LocalServer;
 use crate::output;
@@ -18,13 +18,13 @@ Examples:
   pgctl psql --role replica -- -c 'SELECT 1'")]
 pub struct Args {
     #[command(flatten)]
-    wanted: Wanted,
+    wanted: DsnOptions,
     /// Arguments passed to psql
     #[arg(last = true, value_name = "PSQL-ARGUMENT")]
     arguments: Vec<String>,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let mut psql = Command::new("psql");
     let names_user = args.wanted.user.is_some()
         || args
@@ -34,9 +34,9 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     match LocalServer::for_root()
         .filter(|_| !names_user && args.wanted.tls.is_none() && args.wanted.is_primary())
     {
-        None => drop(psql.arg(dsn::string(frame, &args.wanted).await?)),
+        None => drop(psql.arg(dsn::connection_string(ctx, &args.wanted).await?)),
         Some(local) => {
-            let cluster = frame.session.cluster().await?;
+            let cluster = ctx.session.cluster().await?;
             if cluster.name != local.cluster
                 || !cluster.members.iter().any(|member| member.name == local.node)
             {
@@ -69,7 +69,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     Err(Failure::Refused {
         id: "no-psql".to_owned(),
         message: format!("could not run psql: {error}"),
-        next: "Install the PostgreSQL client, or use the output of \"pgctl dsn\" with another client."
+        hint: "Install the PostgreSQL client, or use the output of \"pgctl dsn\" with another client."
             .to_owned(),
     })
 }

@@ -55,9 +55,9 @@ struct Create {
 }
 
 #[derive(Serialize)]
-struct Shown {
+struct PublicationsOutput {
     publications: Vec<Publication>,
-    readers: Vec<Reader>,
+    readers: Vec<LogicalSlot>,
 }
 
 #[derive(Serialize)]
@@ -69,7 +69,7 @@ struct Publication {
 
 /// A logical replication slot of the database.
 #[derive(Serialize)]
-struct Reader {
+struct LogicalSlot {
     slot: String,
     reads_now: bool,
     /// `None` if unknown.
@@ -89,7 +89,7 @@ const PUBLICATIONS: &str = "SELECT p.pubname, CASE WHEN p.puballtables THEN 'all
     concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, \
               CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END) \
     FROM pg_publication p ORDER BY 1";
-const READERS: &str = "SELECT slot_name, active, pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+const LOGICAL_SLOTS: &str = "SELECT slot_name, active, pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
     ELSE pg_current_wal_lsn() END, confirmed_flush_lsn)::bigint, wal_status FROM pg_replication_slots \
     WHERE slot_type = 'logical' AND database = current_database() ORDER BY 1";
 
@@ -102,31 +102,31 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
 
 impl Create {
     async fn run(&self) -> Result<(), Failure> {
-        let client = Server::of(&self.string)?.connect(None).await?;
+        let client = Server::parse(&self.string)?.connect(None).await?;
         let level = rows(&client, "SHOW wal_level").await?;
         if level.concat().first().and_then(|level| level.as_deref()) != Some("logical") {
             return Err(Failure::Refused {
                 id: "wal-level".to_owned(),
                 message: "cannot create publication: wal_level is not logical".to_owned(),
-                next:
+                hint:
                     "Run \"pgctl config set postgres.wal_level=logical\", then \"pgctl restart --pending\"."
                         .to_owned(),
             });
         }
         if !self.inserts_only {
-            let only = self.only(&client).await?;
-            let without = rows(&client, &format!("{WITHOUT_IDENTITY} {only}")).await?;
-            let without: Vec<String> = without.into_iter().flatten().flatten().collect();
-            if !without.is_empty() {
+            let filter = self.table_filter(&client).await?;
+            let missing_identity = rows(&client, &format!("{WITHOUT_IDENTITY} {filter}")).await?;
+            let missing_identity: Vec<String> = missing_identity.into_iter().flatten().flatten().collect();
+            if !missing_identity.is_empty() {
                 return Err(Failure::Refused {
                     id: "no-identity".to_owned(),
                     message: format!(
                         "cannot publish tables without a replica identity, because UPDATE and DELETE on them would fail: {}",
-                        without.join(", ")
+                        missing_identity.join(", ")
                     ),
-                    next: format!(
+                    hint: format!(
                         "Add a primary key, run ALTER TABLE {} REPLICA IDENTITY FULL, or use --inserts-only.",
-                        without[0]
+                        missing_identity[0]
                     ),
                 });
             }
@@ -137,7 +137,7 @@ impl Create {
     }
 
     /// Returns the SQL condition that restricts a query to the tables to be published.
-    async fn only(&self, client: &Client) -> Result<String, Failure> {
+    async fn table_filter(&self, client: &Client) -> Result<String, Failure> {
         if !self.tables.is_empty() {
             // Table names are resolved with the user's path, as in CREATE PUBLICATION.
             let casts: Vec<String> = self
@@ -160,7 +160,7 @@ impl Create {
     }
 
     fn sql(&self) -> String {
-        let what = if !self.tables.is_empty() {
+        let target = if !self.tables.is_empty() {
             // Use the names as given, because the user may already have quoted them.
             format!("TABLE {}", self.tables.join(", "))
         } else if !self.schemas.is_empty() {
@@ -174,12 +174,12 @@ impl Create {
         } else {
             ""
         };
-        format!("CREATE PUBLICATION {} FOR {what}{operations}", name(&self.name))
+        format!("CREATE PUBLICATION {} FOR {target}{operations}", name(&self.name))
     }
 }
 
 async fn show(format: Format, string: &str) -> Result<(), Failure> {
-    let client = Server::of(string)?.connect(None).await?;
+    let client = Server::parse(string)?.connect(None).await?;
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let publications = rows(&client, PUBLICATIONS).await?;
     let publications = publications.iter().map(|row| Publication {
@@ -187,33 +187,33 @@ async fn show(format: Format, string: &str) -> Result<(), Failure> {
         tables: text(&row[1]),
         operations: text(&row[2]),
     });
-    let readers = rows(&client, READERS).await?;
-    let readers = readers.iter().map(|row| Reader {
+    let readers = rows(&client, LOGICAL_SLOTS).await?;
+    let readers = readers.iter().map(|row| LogicalSlot {
         slot: text(&row[0]),
         reads_now: row[1].as_deref() == Some("t"),
         behind_bytes: row[2].as_ref().and_then(|behind| behind.parse().ok()),
         wal_status: row[3].clone(),
     });
-    let shown = Shown {
+    let result = PublicationsOutput {
         publications: publications.collect(),
         readers: readers.collect(),
     };
     if format == Format::Json {
-        return output::json(&shown);
+        return output::json(&result);
     }
-    let published = shown.publications.into_iter();
+    let published = result.publications.into_iter();
     output::table(
         &["publication", "tables", "operations"],
         published.map(|one| vec![one.name, one.tables, one.operations]),
     )?;
-    let readers = shown.readers.into_iter().map(|reader| {
-        let state = match (reader.wal_status.as_deref(), reader.reads_now) {
+    let readers = result.readers.into_iter().map(|slot_row| {
+        let state = match (slot_row.wal_status.as_deref(), slot_row.reads_now) {
             (Some("lost"), _) => "lost: required WAL was removed",
             (_, true) => "active",
             (_, false) => "inactive, retaining WAL",
         };
-        let behind = reader.behind_bytes.map_or_else(|| "unknown".to_owned(), bytes);
-        vec![reader.slot, state.to_owned(), behind]
+        let behind = slot_row.behind_bytes.map_or_else(|| "unknown".to_owned(), bytes);
+        vec![slot_row.slot, state.to_owned(), behind]
     });
     output::line("")?;
     output::table(&["reader's slot", "state", "behind"], readers)

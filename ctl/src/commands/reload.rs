@@ -1,13 +1,13 @@
 //! `pgctl reload`: reloads the PostgreSQL configuration on data nodes.
 
-use super::{Frame, with_servers};
+use super::{CommandContext, select_data_nodes};
 use crate::failure::Failure;
 use crate::output;
 use crate::session::{Client, Intent, Session};
 use proto::control::ReloadServerRequest;
 use std::time::Duration;
 
-const READ: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Reload the PostgreSQL configuration, including changes made outside pgctl
 ///
@@ -24,17 +24,17 @@ pub struct Args {
     nodes: Vec<String>,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let cluster = frame.session.cluster().await?;
-    for member in with_servers(&cluster, &args.nodes)? {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let cluster = ctx.session.cluster().await?;
+    for member in select_data_nodes(&cluster, &args.nodes)? {
         let request = ReloadServerRequest {
             request: Session::request_id(),
             name: member.name.clone(),
         };
-        let own = frame.session.only_with(member.peer.clone(), READ);
-        let asked = async |mut client: Client| client.reload_server(request.clone()).await;
-        own.call(Intent::Write, asked).await?;
-        output::step(frame.format, format!("{}: reloaded", member.name))?;
+        let node_session = ctx.session.for_endpoint(member.peer.clone(), REQUEST_TIMEOUT);
+        let rpc = async |mut client: Client| client.reload_server(request.clone()).await;
+        node_session.call(Intent::Write, rpc).await?;
+        output::step(ctx.format, format!("{}: reloaded", member.name))?;
     }
-    output::changed(frame.format, true)
+    output::changed(ctx.format, true)
 }

@@ -8,7 +8,7 @@ mod take_over;
 
 use crate::cli::Globals;
 use crate::failure::Failure;
-use crate::repositories::Which;
+use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 use std::path::PathBuf;
 
@@ -33,7 +33,7 @@ enum Verb {
     #[command(after_help = "Examples:\n  pgctl repo inspect\n  pgctl repo inspect --repository far -o json")]
     Inspect {
         #[command(flatten)]
-        which: Which,
+        which: RepositoryArgs,
     },
     /// Recreate the lost repository.json of an existing repository
     ///
@@ -69,7 +69,7 @@ Examples:
         #[arg(long, short = 'y')]
         yes: bool,
         #[command(flatten)]
-        which: Which,
+        which: RepositoryArgs,
     },
     /// Rotate the repository encryption key without rewriting data
     ///
@@ -84,7 +84,7 @@ Examples:
         #[arg(long, value_name = "FILE")]
         old_key_file: PathBuf,
         #[command(flatten)]
-        which: Which,
+        which: RepositoryArgs,
     },
 }
 

@@ -1,22 +1,22 @@
 //! `pgctl restart`: restarts servers one at a time. By default, the primary restarts last, after a switchover.
 
-use super::{Frame, procedure, with_servers};
+use super::{CommandContext, procedure, select_data_nodes};
 use crate::failure::Failure;
 use crate::output::{self, confirm};
 use crate::session::{Client, Intent, Session};
-use crate::wall_time::{to_come, utc};
+use crate::wall_time::{parse_future_time, utc};
 use agent_core::cluster::{PROCEDURE_LEVEL, RestartCandidate, RestartSelection};
 use proto::control::{Cluster, Member, RestartOrder, RestartServersRequest};
 use proto::procedure::{PlanRestartRequest, RestartPlan};
 use std::time::{Duration, Instant};
 
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an agent may take to start up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The agent waits up to 10 s for the nodes to apply the current settings.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait without progress before printing a notice.
-const QUIET: Duration = Duration::from_secs(15);
+const WAIT_NOTICE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Perform a rolling restart of PostgreSQL
 ///
@@ -54,21 +54,21 @@ pub struct Args {
     yes: bool,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     if args.cancel {
-        return cancel(frame).await;
+        return cancel(ctx).await;
     }
-    let due = to_come("--at", args.at.as_deref())?;
-    let plan = plan(&frame.session, args).await?;
+    let due = parse_future_time("--at", args.at.as_deref())?;
+    let plan = plan(&ctx.session, args).await?;
     let (changed, unknown) = (!plan.nodes.is_empty(), &plan.unconfirmed);
     if changed {
-        restart(frame, args, &plan, due).await?;
+        restart(ctx, args, &plan, due).await?;
     } else if unknown.is_empty() {
         reject_overridden_settings(&plan)?;
-        output::step(frame.format, "no restart is pending")?;
+        output::step(ctx.format, "no restart is pending")?;
     }
     if unknown.is_empty() {
-        return output::changed(frame.format, changed);
+        return output::changed(ctx.format, changed);
     }
     Err(Failure::Refused {
         id: "settings-not-applied".to_owned(),
@@ -76,7 +76,7 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
             "could not determine whether a restart is pending on {}: no report confirms the current settings",
             unknown.join(", ")
         ),
-        next: "Check these nodes with \"pgctl explain\", then repeat the command.".to_owned(),
+        hint: "Check these nodes with \"pgctl explain\", then repeat the command.".to_owned(),
     })
 }
 
@@ -89,7 +89,7 @@ fn reject_overridden_settings(plan: &RestartPlan) -> Result<(), Failure> {
             message: format!(
                 "cannot apply setting \"postgres.{name}\": node.toml overrides it on every node"
             ),
-            next: format!(
+            hint: format!(
                 "Remove it from [postgres.parameters] and restart the agents, or run \"pgctl config unset postgres.{name}\"."
             ),
         }),
@@ -97,27 +97,27 @@ fn reject_overridden_settings(plan: &RestartPlan) -> Result<(), Failure> {
 }
 
 async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let cluster = loop {
         match loaded_cluster(session).await {
-            Err(Failure::Refused { id, .. }) if id == "unavailable" && begun.elapsed() < STARTUP_TIMEOUT => {
-                tokio::time::sleep(LOOK).await;
+            Err(Failure::Refused { id, .. }) if id == "unavailable" && started.elapsed() < STARTUP_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             answer => break answer?,
         }
     };
-    with_servers(&cluster, &args.nodes)?;
+    select_data_nodes(&cluster, &args.nodes)?;
     let request = PlanRestartRequest {
         nodes: args.nodes.clone(),
         pending: args.pending,
         in_place: args.in_place,
     };
-    let asked = async |mut client: procedure::Client| client.plan_restart(request.clone()).await;
+    let rpc = async |mut client: procedure::Client| client.plan_restart(request.clone()).await;
     let is_current = cluster
         .feature_level
         .as_ref()
         .is_some_and(|level| level.level >= PROCEDURE_LEVEL);
-    match procedure::ask(&session.clone().at_least(PLAN_TIMEOUT), Intent::Read, asked).await {
+    match procedure::call_procedures(&session.clone().with_min_timeout(PLAN_TIMEOUT), Intent::Read, rpc).await {
         Err(Failure::Unreachable { .. }) if !is_current => plan_for_older_agents(&cluster, args),
         answer => answer,
     }
@@ -131,7 +131,7 @@ fn plan_for_older_agents(cluster: &Cluster, args: &Args) -> Result<RestartPlan, 
         has_pending_restart: !member.pending_restart.is_empty(),
         has_lowered: !member.lowered.is_empty(),
     };
-    let candidates: Vec<_> = with_servers(cluster, &[])?.into_iter().map(candidate).collect();
+    let candidates: Vec<_> = select_data_nodes(cluster, &[])?.into_iter().map(candidate).collect();
     let selection = RestartSelection {
         nodes: &args.nodes,
         only_pending: args.pending,
@@ -155,11 +155,11 @@ async fn loaded_cluster(session: &Session) -> Result<Cluster, Failure> {
     Ok(cluster)
 }
 
-async fn restart(frame: &Frame, args: &Args, plan: &RestartPlan, due: Option<i64>) -> Result<(), Failure> {
+async fn restart(ctx: &CommandContext, args: &Args, plan: &RestartPlan, due: Option<i64>) -> Result<(), Failure> {
     if !plan.primary.is_empty() {
         output::warn_unlogged("the restart");
     }
-    confirm(&question(plan, due), args.yes)?;
+    confirm(&confirmation_prompt(plan, due), args.yes)?;
     let request = RestartServersRequest {
         request: Session::request_id(),
         nodes: plan.nodes.clone(),
@@ -167,45 +167,45 @@ async fn restart(frame: &Frame, args: &Args, plan: &RestartPlan, due: Option<i64
         in_place: plan.in_place,
         cancel: false,
     };
-    order(frame, &request).await?;
+    send_request(ctx, &request).await?;
     match due {
         Some(due) => output::step(
-            frame.format,
+            ctx.format,
             format!(
                 "restart scheduled for {}; cancel it with \"pgctl restart --cancel\"",
                 utc(due.unsigned_abs())
             ),
         ),
-        None => follow(frame, &request.request, plan.nodes.clone()).await,
+        None => follow(ctx, &request.request, plan.nodes.clone()).await,
     }
 }
 
-async fn order(frame: &Frame, request: &RestartServersRequest) -> Result<bool, Failure> {
-    let asked = async |mut client: Client| client.restart_servers(request.clone()).await;
-    Ok(frame.session.call(Intent::Write, asked).await?.changed)
+async fn send_request(ctx: &CommandContext, request: &RestartServersRequest) -> Result<bool, Failure> {
+    let rpc = async |mut client: Client| client.restart_servers(request.clone()).await;
+    Ok(ctx.session.call(Intent::Write, rpc).await?.changed)
 }
 
-async fn cancel(frame: &Frame) -> Result<(), Failure> {
+async fn cancel(ctx: &CommandContext) -> Result<(), Failure> {
     let request = RestartServersRequest {
         request: Session::request_id(),
         cancel: true,
         ..RestartServersRequest::default()
     };
-    let was = order(frame, &request).await?;
+    let was_active = send_request(ctx, &request).await?;
     output::step(
-        frame.format,
-        if was {
+        ctx.format,
+        if was_active {
             "restart canceled; a server that is already restarting will finish doing so"
         } else {
             "no restart is scheduled or in progress"
         },
     )?;
-    output::changed(frame.format, was)
+    output::changed(ctx.format, was_active)
 }
 
-fn question(plan: &RestartPlan, due: Option<i64>) -> String {
+fn confirmation_prompt(plan: &RestartPlan, due: Option<i64>) -> String {
     let when = due.map(|due| format!(" at {}", utc(due.unsigned_abs())));
-    let price = match (plan.primary.as_str(), plan.in_place) {
+    let impact = match (plan.primary.as_str(), plan.in_place) {
         ("", _) => String::new(),
         (primary, true) if plan.lowered.is_empty() => {
             format!(" {primary} stays the primary, and writes are unavailable while it restarts.")
@@ -217,33 +217,33 @@ fn question(plan: &RestartPlan, due: Option<i64>) -> String {
         (primary, false) => format!(" Another node takes over from {primary}."),
     };
     format!(
-        "Restart {}, in this order{}?{price}",
+        "Restart {}, in this order{}?{impact}",
         plan.nodes.join(", "),
         when.unwrap_or_default()
     )
 }
 
 /// Waits for the restart to finish, and reports each server as it comes back.
-async fn follow(frame: &Frame, request: &str, mut left: Vec<String>) -> Result<(), Failure> {
-    let session = &frame.session;
-    let mut news = Instant::now();
+async fn follow(ctx: &CommandContext, request: &str, mut remaining: Vec<String>) -> Result<(), Failure> {
+    let session = &ctx.session;
+    let mut last_progress = Instant::now();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(cluster) = session.cluster().await else {
             continue;
         };
         let ended = cluster.last_restart.filter(|last| last.request == request);
-        let order = cluster.restart.filter(|order| order.request == request);
-        if order.is_none() && ended.is_none() {
+        let active = cluster.restart.filter(|active| active.request == request);
+        if active.is_none() && ended.is_none() {
             // The responding agent has not applied the request yet.
             continue;
         }
-        let waiting = order.map(|order| order.left).unwrap_or_default();
+        let waiting = active.map(|active| active.left).unwrap_or_default();
         let succeeded = ended.as_ref().is_none_or(|ended| ended.succeeded);
-        let back = left.extract_if(.., |name| succeeded && !waiting.contains(name));
-        for name in back {
-            output::step(frame.format, format!("{name}: restarted"))?;
-            news = Instant::now();
+        let restarted = remaining.extract_if(.., |name| succeeded && !waiting.contains(name));
+        for name in restarted {
+            output::step(ctx.format, format!("{name}: restarted"))?;
+            last_progress = Instant::now();
         }
         match ended {
             Some(ended) if ended.succeeded => {
@@ -254,26 +254,26 @@ async fn follow(frame: &Frame, request: &str, mut left: Vec<String>) -> Result<(
                 return Err(Failure::Refused {
                     id: "not-restarted".to_owned(),
                     message: ended.message,
-                    next: "Run \"pgctl explain\" and \"pgctl events\". Check \"pgctl config diff\" for settings that prevent the server from starting."
+                    hint: "Run \"pgctl explain\" and \"pgctl events\". Check \"pgctl config diff\" for settings that prevent the server from starting."
                         .to_owned(),
                 });
             }
             None => {}
         }
-        if news.elapsed() > QUIET {
-            news = Instant::now();
+        if last_progress.elapsed() > WAIT_NOTICE_INTERVAL {
+            last_progress = Instant::now();
             eprintln!(
                 "waiting for {} (see \"pgctl explain\"); the restart continues if this command exits",
-                left.join(", ")
+                remaining.join(", ")
             );
         }
     }
 }
 
 /// Summarizes a pending or running restart.
-pub fn restarts(order: &RestartOrder) -> String {
-    let left = order.left.join(", ");
-    match (order.turn.as_str(), order.due_unix_ms) {
+pub fn describe_restart(restart: &RestartOrder) -> String {
+    let left = restart.left.join(", ");
+    match (restart.turn.as_str(), restart.due_unix_ms) {
         ("", due) if due > 0 => format!("{left}, {}", utc(due)),
         ("", _) => format!("{left}: waiting until commits can proceed without the next node"),
         (turn, _) => format!("{left}; now restarting {turn}"),

@@ -3,21 +3,21 @@
 mod account;
 mod in_place;
 mod recovery_config;
-mod scratch;
+mod temp_server;
 mod table;
 mod tablespaces;
 
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
-use crate::repositories::{Opened, Which, refused};
+use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::utc;
 use account::Account;
 use agent_core::pg::{Lsn, TimelineId};
 use clap::{ArgGroup, ValueEnum};
 use repository::{
-    Catalogue, Destination, Forecast, Inventory, Placed, Plan, RecoverySetup, Remap, Tablespace, Target,
-    Wish, chain, inventory, inventory_from, nothing_later, pace, parse_time_exactly, plan_by_wal, sizes,
+    BackupMetadata, Destination, RestoreEstimate, Inventory, TablespaceMapping, RestorePlan, RecoverySetup, TablespaceRemap, Tablespace, RecoveryTarget,
+    RestoreRequest, chain, inventory, inventory_from, check_commit_after_target, latest_drill_speed, parse_time_exactly, plan_with_wal_search, restored_sizes,
 };
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -108,7 +108,7 @@ pub struct Args {
     /// Relocate the tablespace with path or OID OLD to NEW, which must be empty or absent (repeatable). Write = in a
     /// path as \=. Unmapped tablespaces keep their original location
     #[arg(long, value_name = "OLD=NEW", conflicts_with_all = ["scratch", "in_place", "step", "commit", "abort", "status"])]
-    tablespace_map: Vec<Remap>,
+    tablespace_map: Vec<TablespaceRemap>,
     /// Restore over an older data directory of the same cluster: fetch only the blocks that differ, and remove
     /// everything else. Includes the tablespaces that the directory links to
     #[arg(long, requires = "into")]
@@ -153,7 +153,7 @@ pub struct Args {
     #[arg(long, value_name = "DIR", default_value = "/tmp")]
     socket_dir: PathBuf,
     #[command(flatten)]
-    which: Which,
+    which: RepositoryArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -168,9 +168,9 @@ enum Action {
 }
 
 #[derive(Serialize)]
-struct Done {
+struct RestoreOutput {
     #[serde(flatten)]
-    plan: Plan,
+    plan: RestorePlan,
     into: PathBuf,
     files: u64,
     bytes: u64,
@@ -180,28 +180,28 @@ struct Done {
     /// The command that opens a superuser session.
     connect: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    tablespaces: Vec<Placed>,
+    tablespaces: Vec<TablespaceMapping>,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if args.in_place || args.step || args.commit || args.abort || args.status {
         return in_place::run(globals, args).await;
     }
-    if let Some(below) = &args.scratch {
-        return table::run(globals.output, args, below).await;
+    if let Some(scratch_dir) = &args.scratch {
+        return table::run(globals.output, args, scratch_dir).await;
     }
     let format = globals.output;
     let opened = args.which.open().await?;
-    let planned = planned(args, &opened).await?;
-    let places = tablespaces::place(args, &planned)?;
+    let planned = plan_restore(args, &opened).await?;
+    let mappings = tablespaces::map_locations(args, &planned)?;
     let into = match (&args.into, args.preview) {
         (Some(into), false) => into,
-        (into, _) => return preview(format, planned, into.as_deref(), places),
+        (into, _) => return preview(format, planned, into.as_deref(), mappings),
     };
-    tablespaces::check(args, into, &planned, &places)?;
+    tablespaces::check(args, into, &planned, &mappings)?;
     let postgres = args.which.postgres()?;
     let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
-    let restored = restore(args, into, &opened, &planned, &places, account.as_ref()).await?;
+    let restored = restore(args, into, &opened, &planned, &mappings, account.as_ref()).await?;
     let sudo = account
         .map(|account| format!("sudo -u {} ", account.name()))
         .unwrap_or_default();
@@ -224,15 +224,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         eprintln!("after starting the server, connect with: {connect}");
     }
     match format {
-        Format::Json => output::json(&Done {
+        Format::Json => output::json(&RestoreOutput {
             files: restored.unpacked.files,
             bytes: restored.unpacked.bytes,
-            kept: restored.unpacked.kept,
+            kept: restored.unpacked.kept_bytes,
             into: restored.into,
             plan: planned.plan,
             start,
             connect,
-            tablespaces: places,
+            tablespaces: mappings,
         }),
         Format::Table => output::line(format!(
             "restored {} files, {}; start the recovery with: {start}",
@@ -255,77 +255,77 @@ fn shell_word(path: &Path) -> String {
     }
 }
 
-struct Planned {
-    plan: Plan,
-    entry: Catalogue,
-    there: Inventory,
+struct PreparedPlan {
+    plan: RestorePlan,
+    entry: BackupMetadata,
+    wal_inventory: Inventory,
     /// The minimum size of the data directory in bytes, and of each tablespace.
     sizes: (u64, Vec<Tablespace>),
-    forecast: Forecast,
+    forecast: RestoreEstimate,
 }
 
-async fn planned(args: &Args, opened: &Opened) -> Result<Planned, Failure> {
+async fn plan_restore(args: &Args, opened: &OpenedRepository) -> Result<PreparedPlan, Failure> {
     let target = target(args)?;
     let entries = opened.backups().await?;
     // Try with only the WAL since the most likely backup, which is usually enough. List all WAL only if that fails.
     let likely = entries.iter().rfind(|entry| match (&args.backup, &target) {
         (Some(id), _) => entry.id == *id,
-        (None, Target::Latest | Target::Immediate) => true,
-        (None, Target::Time(us)) => entry.ended_ms <= us / 1_000,
-        (None, Target::Lsn(lsn)) => entry.stop <= *lsn,
-        (None, Target::Xid(_) | Target::Name(_)) => false,
+        (None, RecoveryTarget::Latest | RecoveryTarget::Immediate) => true,
+        (None, RecoveryTarget::Time(us)) => entry.ended_ms <= us / 1_000,
+        (None, RecoveryTarget::Lsn(lsn)) => entry.stop <= *lsn,
+        (None, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
     });
     if let Some(likely) = likely
-        && let Ok(there) = inventory_from(&opened.repository, &opened.line, likely).await
-        && let Ok(planned) = plan_with(args, opened, &target, &entries, there).await
+        && let Ok(wal_inventory) = inventory_from(&opened.repository, &opened.incarnation_key, likely).await
+        && let Ok(planned) = plan_with(args, opened, &target, &entries, wal_inventory).await
         && planned.entry.id == likely.id
     {
         return Ok(planned);
     }
-    let there = inventory(&opened.repository, &opened.line)
+    let wal_inventory = inventory(&opened.repository, &opened.incarnation_key)
         .await
-        .map_err(refused)?;
-    plan_with(args, opened, &target, &entries, there).await
+        .map_err(repository_failure)?;
+    plan_with(args, opened, &target, &entries, wal_inventory).await
 }
 
 async fn plan_with(
     args: &Args,
-    opened: &Opened,
-    target: &Target,
-    entries: &[Catalogue],
-    there: Inventory,
-) -> Result<Planned, Failure> {
+    opened: &OpenedRepository,
+    target: &RecoveryTarget,
+    entries: &[BackupMetadata],
+    wal_inventory: Inventory,
+) -> Result<PreparedPlan, Failure> {
     let timeline = args.timeline.map(TimelineId);
-    let no_plan = |message: String, next: &str| Failure::Refused {
+    let no_plan = |message: String, hint: &str| Failure::Refused {
         id: "no-plan".to_owned(),
         message,
-        next: next.to_owned(),
+        hint: hint.to_owned(),
     };
-    let wish = Wish {
+    let plan_request = RestoreRequest {
         target,
         backup: args.backup.as_deref(),
         timeline,
     };
-    let (repository, line) = (&opened.repository, &opened.line);
-    let plan = plan_by_wal(repository, line, entries, &there, &wish, |segment| {
-        tell_where(&format!("searching for the recovery target in {segment}"));
+    let (repository, line) = (&opened.repository, &opened.incarnation_key);
+    let plan = plan_with_wal_search(repository, line, entries, &wal_inventory, &plan_request, |segment| {
+        show_status_line(&format!("searching for the recovery target in {segment}"));
     });
     let plan = match plan.await {
-        Ok(plan) => match nothing_later(repository, line, &there, &plan).await {
+        Ok(plan) => match check_commit_after_target(repository, line, &wal_inventory, &plan).await {
             Some(why) => Err(why),
             None => Ok(plan),
         },
         Err(why) => Err(why),
     };
-    tell_where("");
+    show_status_line("");
     let plan = plan.map_err(|unplannable| {
         no_plan(
             unplannable.to_string(),
             "Check `pgctl backup list` and `pgctl wal holes`.",
         )
     })?;
-    let is_sought = args.backup.is_none() && matches!(target, Target::Xid(_) | Target::Name(_));
-    if is_sought && plan.target_at.is_none() {
+    let needs_search = args.backup.is_none() && matches!(target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
+    if needs_search && plan.target_at.is_none() {
         return Err(no_plan(
             "no such restore point or transaction in the WAL archived since the oldest backup".to_owned(),
             "If the target is recent, archive its segment with SELECT pg_switch_wal() and retry. \
@@ -334,7 +334,7 @@ async fn plan_with(
     }
     let chain = chain(entries, &plan.backup);
     let chain = chain.ok_or_else(|| Failure::local("a backup required by the restore plan is missing"))?;
-    let sizes = sizes(&chain);
+    let sizes = restored_sizes(&chain);
     let entry = chain.last().map(|entry| (*entry).clone());
     let entry = entry.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
     if let Some(warning) = repository::unreliable(entries, &entry.id) {
@@ -347,13 +347,13 @@ async fn plan_with(
         );
     }
     // An unreadable drill report only affects the time estimate, so it must not prevent the restore.
-    let pace = pace(&opened.repository, &opened.line).await.ok().flatten();
+    let pace = latest_drill_speed(&opened.repository, &opened.incarnation_key).await.ok().flatten();
     let all = sizes.1.iter().fold(sizes.0, |sum, space| sum + space.bytes);
-    let forecast = Forecast::of(&plan, &entry, all, &there, pace.as_ref());
-    Ok(Planned {
+    let forecast = RestoreEstimate::new(&plan, &entry, all, &wal_inventory, pace.as_ref());
+    Ok(PreparedPlan {
         plan,
         entry,
-        there,
+        wal_inventory,
         sizes,
         forecast,
     })
@@ -361,24 +361,24 @@ async fn plan_with(
 
 struct Restored {
     into: PathBuf,
-    unpacked: repository::Unpacked,
+    unpacked: repository::RestoreStats,
 }
 
 /// Restores the files and configures recovery.
 async fn restore(
     args: &Args,
     into: &Path,
-    opened: &Opened,
-    planned: &Planned,
-    places: &[Placed],
+    opened: &OpenedRepository,
+    planned: &PreparedPlan,
+    mappings: &[TablespaceMapping],
     account: Option<&Account>,
 ) -> Result<Restored, Failure> {
-    let Planned {
-        plan, entry, there, ..
+    let PreparedPlan {
+        plan, entry, wal_inventory, ..
     } = planned;
     if let Some(account) = account {
-        for place in places {
-            account.provide_dir(&place.to, place.to == place.from)?;
+        for mapping in mappings {
+            account.provide_dir(&mapping.to, mapping.to == mapping.from)?;
         }
         account.provide_dir(into, false)?;
         // Earlier releases left restored files owned by root.
@@ -396,22 +396,22 @@ async fn restore(
         }
     }
     let into = prepare(into)?;
-    let lines = describe(planned).into_iter().chain(tablespaces::describe(places));
+    let lines = describe(planned).into_iter().chain(tablespaces::describe(mappings));
     lines.for_each(|line| eprintln!("{line}"));
-    let all = places
+    let all = mappings
         .iter()
-        .fold(planned.sizes.0, |sum, place| sum + place.bytes);
+        .fold(planned.sizes.0, |sum, mapping| sum + mapping.bytes);
     let mut done = 0;
-    let progress = |bytes_more| {
-        done += bytes_more;
-        tell_where(&format!("{} of about {}", bytes(done), bytes(all)));
+    let progress = |delta_bytes| {
+        done += delta_bytes;
+        show_status_line(&format!("{} of about {}", bytes(done), bytes(all)));
     };
     let setup = RecoverySetup {
         data: &into,
         config: &opened.config,
         repository: &opened.repository,
-        line: &opened.line,
-        inventory: there,
+        incarnation: &opened.incarnation_key,
+        inventory: wal_inventory,
         plan,
         backup: entry,
         is_temporary: args.scratch.is_some(),
@@ -421,14 +421,14 @@ async fn restore(
             .map_err(|error| format!("could not configure recovery: {error}"))
     };
     let destination = Destination {
-        into: &into,
-        places,
+        data_dir: &into,
+        mappings,
         delta: is_over_existing(args, &into),
         seed: None,
     };
     let unpacked = repository::restore(&opened.repository, entry, destination, progress, ready).await;
-    tell_where("");
-    let unpacked = unpacked.map_err(refused)?;
+    show_status_line("");
+    let unpacked = unpacked.map_err(repository_failure)?;
     if let Some(account) = account {
         recovery_config::hand_over(&setup, account).await?;
     }
@@ -450,44 +450,44 @@ fn exact_time(text: &str) -> Result<i64, Failure> {
     })
 }
 
-fn target(args: &Args) -> Result<Target, Failure> {
+fn target(args: &Args) -> Result<RecoveryTarget, Failure> {
     if let Some(text) = &args.to_time {
-        return Ok(Target::Time(exact_time(text)?));
+        return Ok(RecoveryTarget::Time(exact_time(text)?));
     }
     Ok(match (args.to_lsn, args.to_xid, &args.to_name) {
-        (Some(lsn), ..) => Target::Lsn(lsn),
-        (_, Some(xid), _) => Target::Xid(xid),
-        (_, _, Some(name)) => Target::Name(name.clone()),
-        _ if args.to_immediate => Target::Immediate,
-        _ => Target::Latest,
+        (Some(lsn), ..) => RecoveryTarget::Lsn(lsn),
+        (_, Some(xid), _) => RecoveryTarget::Xid(xid),
+        (_, _, Some(name)) => RecoveryTarget::Name(name.clone()),
+        _ if args.to_immediate => RecoveryTarget::Immediate,
+        _ => RecoveryTarget::Latest,
     })
 }
 
 fn preview(
     format: Format,
-    planned: Planned,
+    planned: PreparedPlan,
     into: Option<&Path>,
-    places: Vec<Placed>,
+    mappings: Vec<TablespaceMapping>,
 ) -> Result<(), Failure> {
-    let rooms = tablespaces::rooms(into, &planned, &places)?;
+    let disk_space = tablespaces::disk_space(into, &planned, &mappings)?;
     if format == Format::Json {
         return output::json(&tablespaces::Preview {
             plan: planned.plan,
             forecast: planned.forecast,
-            tablespaces: places,
-            rooms,
+            tablespaces: mappings,
+            rooms: disk_space,
         });
     }
     let lines = describe(&planned).into_iter();
     let lines = lines.chain(planned.forecast.lines());
-    let lines = lines.chain(tablespaces::describe(&places));
-    let mut lines = lines.chain(tablespaces::describe_rooms(&rooms));
+    let lines = lines.chain(tablespaces::describe(&mappings));
+    let mut lines = lines.chain(tablespaces::describe_disk_space(&disk_space));
     lines.try_for_each(output::line)
 }
 
-fn describe(planned: &Planned) -> Vec<String> {
-    let Planned {
-        plan, entry, there, ..
+fn describe(planned: &PreparedPlan) -> Vec<String> {
+    let PreparedPlan {
+        plan, entry, wal_inventory, ..
     } = planned;
     let time = |ms: i64| utc(u64::try_from(ms).unwrap_or(0));
     let mut lines = vec![
@@ -498,17 +498,17 @@ fn describe(planned: &Planned) -> Vec<String> {
             time(entry.ended_ms),
             bytes(entry.bytes)
         ),
-        format!("timeline  {}", plan.line(there)),
+        format!("timeline  {}", plan.describe_timeline(wal_inventory)),
         format!("WAL       {} segments, up to {}", plan.segments, plan.reach),
     ];
     if let Some(ms) = plan.reach_ms {
         lines.push(format!("          archived until {}", time(ms)));
     }
     lines.extend(plan.timeline_note.iter().map(|note| format!("WARNING   {note}")));
-    lines.extend(plan.holes.iter().map(|hole| {
+    lines.extend(plan.holes.iter().map(|gap| {
         format!(
             "MISSING   {} to {} ({} segments): recovery cannot cross this gap",
-            hole.first, hole.last, hole.segments
+            gap.first, gap.last, gap.segments
         )
     }));
     lines
@@ -529,8 +529,8 @@ fn prepare(into: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// Replaces the status line on a terminal, to show progress during slow phases.
-fn tell_where(what: &str) {
+fn show_status_line(text: &str) {
     if std::io::IsTerminal::is_terminal(&std::io::stderr()) {
-        eprint!("\r\x1b[K{what}");
+        eprint!("\r\x1b[K{text}");
     }
 }

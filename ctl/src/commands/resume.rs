@@ -1,6 +1,6 @@
 //! `pgctl resume`: enables automatic failover again.
 
-use super::Frame;
+use super::CommandContext;
 use super::pause::report;
 use crate::failure::Failure;
 use crate::session::{Intent, Session};
@@ -13,11 +13,11 @@ Examples:
   pgctl resume")]
 pub struct Args {}
 
-pub async fn run(frame: &Frame, _: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, _: &Args) -> Result<(), Failure> {
     let request = ResumeRequest {
         request: Session::request_id(),
     };
-    let ask = async |mut client: crate::session::Client| client.resume(request.clone()).await;
-    let change = frame.session.call(Intent::Write, ask).await?;
-    report(frame, &change, "resumed", "the cluster is not paused")
+    let rpc = async |mut client: crate::session::Client| client.resume(request.clone()).await;
+    let change = ctx.session.call(Intent::Write, rpc).await?;
+    report(ctx, &change, "resumed", "the cluster is not paused")
 }

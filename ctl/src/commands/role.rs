@@ -1,6 +1,6 @@
 //! `pgctl role`: creates least-privilege roles for applications from a role file.
 
-mod wanted;
+mod spec;
 
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
@@ -9,7 +9,7 @@ use clap::Subcommand;
 use pg_client::Client;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use wanted::{Rule, Wanted};
+use spec::{Rule, RoleSpec};
 
 /// Manage least-privilege database roles for applications and users
 #[derive(Debug, clap::Args)]
@@ -68,9 +68,9 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         dry_run,
         yes,
     } = &args.verb;
-    let wanted = Wanted::read(&read(file)?)?;
-    let server = Server::of(string)?;
-    let statements = go_through(&server, &wanted, false).await?;
+    let spec = RoleSpec::read(&read(file)?)?;
+    let server = Server::parse(string)?;
+    let statements = apply_rules(&server, &spec, false).await?;
     if format == Format::Table {
         for statement in &statements {
             output::line(format!("{statement};"))?;
@@ -79,7 +79,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let done = !dry_run && !statements.is_empty();
     if done {
         confirm(&format!("Execute these {} statements?", statements.len()), *yes)?;
-        go_through(&server, &wanted, true).await?;
+        apply_rules(&server, &spec, true).await?;
     }
     match format {
         Format::Json => output::json(&Report { statements, done }),
@@ -96,10 +96,10 @@ fn read(file: &Path) -> Result<String, Failure> {
 
 /// Applies the unsatisfied rules, in one transaction per database, and returns their statements.
 ///
-/// The statements always run, because later rules depend on earlier ones. Unless `keep` is set, the transactions are
+/// The statements always run, because later rules depend on earlier ones. Unless `commit` is set, the transactions are
 /// rolled back.
-async fn go_through(server: &Server, wanted: &Wanted, keep: bool) -> Result<Vec<String>, Failure> {
-    let of_server = wanted.of_server(|file| {
+async fn apply_rules(server: &Server, spec: &RoleSpec, commit: bool) -> Result<Vec<String>, Failure> {
+    let server_rules = spec.server_rules(|file| {
         let password = read(file)?;
         let password = password.lines().next().unwrap_or_default();
         match password.is_empty() {
@@ -110,31 +110,31 @@ async fn go_through(server: &Server, wanted: &Wanted, keep: bool) -> Result<Vec<
             false => Ok(postgres_protocol::password::scram_sha_256(password.as_bytes())),
         }
     })?;
-    let mut done: Vec<String> = Vec::new();
-    for (name, database) in &wanted.databases {
+    let mut executed: Vec<String> = Vec::new();
+    for (name, database) in &spec.databases {
         let client = server.connect(Some(name)).await?;
         execute(&client, "BEGIN").await?;
-        let own = database.rules(name);
-        for rule in of_server.iter().chain(&own) {
-            if !holds(&client, rule).await? {
+        let database_rules = database.rules(name);
+        for rule in server_rules.iter().chain(&database_rules) {
+            if !is_satisfied(&client, rule).await? {
                 execute(&client, &rule.statement).await?;
-                let shown = rule.shown.as_ref().unwrap_or(&rule.statement);
-                if !done.contains(shown) {
-                    done.push(shown.clone());
+                let display = rule.redacted.as_ref().unwrap_or(&rule.statement);
+                if !executed.contains(display) {
+                    executed.push(display.clone());
                 }
             }
         }
-        execute(&client, if keep { "COMMIT" } else { "ROLLBACK" }).await?;
+        execute(&client, if commit { "COMMIT" } else { "ROLLBACK" }).await?;
     }
-    Ok(done)
+    Ok(executed)
 }
 
-async fn holds(client: &Client, rule: &Rule) -> Result<bool, Failure> {
+async fn is_satisfied(client: &Client, rule: &Rule) -> Result<bool, Failure> {
     client
-        .rows(&rule.holds)
+        .rows(&rule.check_sql)
         .await
         .map(is_true)
-        .map_err(|error| failed(&rule.holds, &error))
+        .map_err(|error| failed(&rule.check_sql, &error))
 }
 
 async fn execute(client: &Client, statement: &str) -> Result<(), Failure> {
@@ -143,14 +143,14 @@ async fn execute(client: &Client, statement: &str) -> Result<(), Failure> {
 }
 
 fn failed(statement: &str, error: &tokio_postgres::Error) -> Failure {
-    let shown = match statement.contains("PASSWORD") {
+    let display = match statement.contains("PASSWORD") {
         true => "setting a password",
         false => statement,
     };
     Failure::Refused {
         id: "role-refused".to_owned(),
-        message: format!("{shown}: {}", cause(error)),
-        next: "This database was not changed. The command requires a superuser on the primary: sudo pgctl role apply ..."
+        message: format!("{display}: {}", cause(error)),
+        hint: "This database was not changed. The command requires a superuser on the primary: sudo pgctl role apply ..."
             .to_owned(),
     }
 }

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 /// Prints one line and returns the exit code of a Nagios plugin.
 pub(super) fn check(cluster: Result<Cluster, Failure>) -> Result<ExitCode, Failure> {
-    let (code, text) = verdict(&cluster);
+    let (code, text) = nagios_status(&cluster);
     output::one_line(format!(
         "{}: {text}",
         ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)]
@@ -16,7 +16,7 @@ pub(super) fn check(cluster: Result<Cluster, Failure>) -> Result<ExitCode, Failu
     Ok(ExitCode::from(code))
 }
 
-fn verdict(cluster: &Result<Cluster, Failure>) -> (u8, String) {
+fn nagios_status(cluster: &Result<Cluster, Failure>) -> (u8, String) {
     let cluster = match cluster {
         Ok(cluster) => cluster,
         Err(failure @ Failure::Unreachable { .. }) => {

@@ -36,7 +36,7 @@ enum Verb {
 }
 
 #[derive(Serialize)]
-struct New {
+struct SecretOutput {
     secret: String,
 }
 
@@ -46,19 +46,19 @@ pub async fn run(globals: Globals, args: &Args) -> Result<(), Failure> {
     let secret = match &args.verb {
         Verb::New => {
             let secret = Secret::generate().map_err(|error| Failure::local(error.to_string()))?;
-            secret.line()
+            secret.to_line()
         }
         Verb::Fetch { invitation } => {
             let invited = Globals {
                 secret_file: Some(invitation.clone()),
                 ..globals
             };
-            let ask = async |mut client: Client| client.join(JoinRequest {}).await;
-            invited.session()?.call(Intent::Write, ask).await?.secret
+            let rpc = async |mut client: Client| client.join(JoinRequest {}).await;
+            invited.session()?.call(Intent::Write, rpc).await?.secret
         }
     };
     match format {
-        Format::Json => output::json(&New { secret }),
+        Format::Json => output::json(&SecretOutput { secret }),
         Format::Table => output::line(secret),
     }
 }

@@ -17,14 +17,14 @@ use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
 use node_file::NodeFile;
 use proto::control::{AddMemberRequest, Cluster, JoinRequest, Member};
-use repository::Line;
+use repository::IncarnationKey;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
 /// How long a node may make no progress before setup gives up waiting.
-const STALL: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Create a cluster with this machine as its first node
 ///
@@ -124,11 +124,11 @@ struct NodeOptions {
     state_dir: Option<PathBuf>,
 }
 
-fn refused(message: String, next: &str) -> Failure {
+fn setup_error(message: String, hint: &str) -> Failure {
     Failure::Refused {
         id: "cannot-set-up".to_owned(),
         message,
-        next: next.to_owned(),
+        hint: hint.to_owned(),
     }
 }
 
@@ -144,12 +144,12 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         Some(file) => file,
         None => {
             let secret = trust::Secret::generate().map_err(|error| Failure::local(error.to_string()))?;
-            let secret = new_secret_file(config, &secret.line())?;
+            let secret = new_secret_file(config, &secret.to_line())?;
             let file = NodeFile::new(config, node, cluster_name, machine::address(node, None)?, None)?;
             network::check_ports(&file, None).await?;
             // A new database has no system identifier yet.
             let incarnation = file.system_id().map_or("new".to_owned(), |id| id.to_string());
-            encryption::check(&file.repositories()?, &Line::of_parts(cluster_name, &incarnation)).await?;
+            encryption::check(&file.repositories()?, &IncarnationKey::from_parts(cluster_name, &incarnation)).await?;
             file.install()?;
             secret.map(NewFile::finish).transpose()?;
             file
@@ -242,12 +242,12 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
         network::check_ports(&file, Some((&session, &cluster))).await?;
     }
     let incarnation = Some(cluster.system_id.as_str()).filter(|id| !id.is_empty());
-    let line = Line::of_parts(&cluster.name, incarnation.unwrap_or("new"));
+    let line = IncarnationKey::from_parts(&cluster.name, incarnation.unwrap_or("new"));
     encryption::check(&file.repositories()?, &line).await?;
     file.list_members(&cluster)?;
     file.install()?;
     if file.could_bootstrap_alone()? {
-        return Err(refused(
+        return Err(setup_error(
             format!(
                 "file \"{}\" lists no other node, so the agent would create a second cluster",
                 config.display()
@@ -288,7 +288,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
 }
 
 fn session_with(globals: &Globals, agent: &str, secret_file: &Path) -> Result<Session, Failure> {
-    let trust = crate::proof::trust(Some(secret_file), None, false)?;
+    let trust = crate::credentials::trust(Some(secret_file), None, false)?;
     Ok(Session::new(vec![agent.to_owned()], globals.timeout, trust))
 }
 
@@ -302,7 +302,7 @@ fn new_secret_file(config: &Path, secret: &str) -> Result<Option<NewFile>, Failu
 
 fn private_file(path: &Path, text: &str, mode: u32) -> Result<NewFile, Failure> {
     let failed = |error| {
-        refused(
+        setup_error(
             format!("could not write file \"{}\": {error}", path.display()),
             "Run the command with sudo.",
         )
@@ -324,20 +324,20 @@ async fn fetch_secret(
 ) -> Result<String, Failure> {
     let path = config.with_file_name(format!("invitation-{}", std::process::id()));
     let _invitation = private_file(&path, &token::credential(token)?, 0o600)?;
-    let ask = async |mut client: Client| client.join(JoinRequest {}).await;
+    let rpc = async |mut client: Client| client.join(JoinRequest {}).await;
     Ok(session_with(globals, member, &path)?
-        .call(Intent::Write, ask)
+        .call(Intent::Write, rpc)
         .await?
         .secret)
 }
 
-/// Waits until `is_ready` holds. Copying the database has no time limit, but every other state times out after `STALL`.
+/// Waits until `is_ready` holds. Copying the database has no time limit, but every other state times out after `STALL_TIMEOUT`.
 async fn wait_until_ready(
     session: &Session,
     name: &str,
     is_ready: impl Fn(&Cluster, &Member) -> bool,
 ) -> Result<(), Failure> {
-    let (mut shown, mut since) = (String::new(), Instant::now());
+    let (mut last_state, mut since) = (String::new(), Instant::now());
     loop {
         let cluster = session.cluster().await;
         let member = cluster
@@ -350,19 +350,19 @@ async fn wait_until_ready(
             (Err(failure), _) => ("starting", failure.message()),
             (Ok(_), None) => ("joining", String::new()),
         };
-        if shown != state {
+        if last_state != state {
             eprintln!("{name}: {state}");
-            state.clone_into(&mut shown);
+            state.clone_into(&mut last_state);
         }
         if detail.is_empty() && ["busy", "catching-up"].contains(&state) {
             since = Instant::now();
         }
-        if since.elapsed() > STALL {
+        if since.elapsed() > STALL_TIMEOUT {
             let message = format!(
                 "node \"{name}\" is not ready ({state}): {}",
                 output::text_or_dash(&detail)
             );
-            return Err(refused(
+            return Err(setup_error(
                 message,
                 "The agent keeps trying. See \"sudo pgctl logs\", then repeat the command.",
             ));

@@ -1,16 +1,16 @@
 //! `pgctl site`: turns a cluster into a standby cluster of another site, or promotes it.
 
-use super::{Frame, procedure};
+use super::{CommandContext, procedure};
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::recovery_wait::RecoveryWait;
 use crate::session::{Client, Intent, Session};
-use crate::wall_time::span;
+use crate::wall_time::format_duration;
 use proto::control::{Cluster, DirectSiteRequest, Site};
 use proto::procedure::{Kind, State};
 use std::time::{Duration, Instant};
 
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a check of the other site is repeated, because servers there or here may still be restarting.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long the verification of a handover is repeated. It needs the former primary to be running again.
@@ -23,7 +23,7 @@ const TRANSIENT: [&str; 4] = [
     "handover-incomplete",
 ];
 /// How long to wait before printing that the request is still in progress.
-const QUIET: Duration = Duration::from_secs(15);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(15);
 
 /// Manage or promote a standby cluster at another site
 ///
@@ -80,28 +80,28 @@ struct Promote {
     yes: bool,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     match &args.command {
         Command::Status => {
-            let cluster = frame.session.cluster().await?;
-            if frame.format == Format::Json {
+            let cluster = ctx.session.cluster().await?;
+            if ctx.format == Format::Json {
                 return output::json(&cluster.site);
             }
             output::line(match &cluster.site {
-                Some(site) => format!("{} {}", cluster.name, said(site)),
+                Some(site) => format!("{} {}", cluster.name, describe_site(site)),
                 None => format!("{} is not a standby cluster", cluster.name),
             })
         }
-        Command::Follow(args) => follow(frame, args).await,
-        Command::Promote(args) => promote(frame, args).await,
+        Command::Follow(args) => follow(ctx, args).await,
+        Command::Promote(args) => promote(ctx, args).await,
     }
 }
 
 /// Describes the state of a standby cluster.
-pub fn said(site: &Site) -> String {
+pub fn describe_site(site: &Site) -> String {
     let age = site
         .replay_age_ms
-        .map(|age| format!(", newest commit {} old", span(age)));
+        .map(|age| format!(", newest commit {} old", format_duration(age)));
     let lead = match (site.lead.as_str(), site.streams) {
         ("", _) => "no node is streaming from the source yet".to_owned(),
         (lead, true) => format!("{lead} receives from the source{}", age.unwrap_or_default()),
@@ -117,7 +117,7 @@ pub fn said(site: &Site) -> String {
     }
 }
 
-async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
+async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
     let mut conninfo = args.conninfo.clone();
     if conninfo == "-" {
         conninfo = limits::text_from(std::io::stdin().lock())
@@ -127,7 +127,7 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
     if conninfo.is_empty() {
         return Err(Failure::usage("the connection string is empty".to_owned()));
     }
-    let before = frame.session.cluster().await?;
+    let before = ctx.session.cluster().await?;
     if before.site.is_none() {
         output::warn_unlogged("the change to a standby cluster");
     }
@@ -149,7 +149,7 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
         even_if_it_serves: args.force,
         verify_handover: false,
     };
-    let after = direct(frame, &request, Kind::SiteFollow, |cluster| {
+    let after = run_procedure(ctx, &request, Kind::SiteFollow, |cluster| {
         let site = cluster.site.as_ref();
         site.is_some_and(|site| site.phase == "following")
     })
@@ -160,20 +160,20 @@ async fn follow(frame: &Frame, args: &Follow) -> Result<(), Failure> {
             verify_handover: true,
             ..request
         };
-        send(frame, &verify, VERIFY_TIMEOUT, Some(&before.holder)).await?;
+        send(ctx, &verify, VERIFY_TIMEOUT, Some(&before.holder)).await?;
     }
-    told(frame, &after, || {
-        let site = after.site.as_ref().map(said).unwrap_or_default();
+    print_result(ctx, &after, || {
+        let site = after.site.as_ref().map(describe_site).unwrap_or_default();
         format!("{} {site}", after.name)
     })
 }
 
-async fn promote(frame: &Frame, args: &Promote) -> Result<(), Failure> {
-    let before = frame.session.cluster().await?;
+async fn promote(ctx: &CommandContext, args: &Promote) -> Result<(), Failure> {
+    let before = ctx.session.cluster().await?;
     if let Some(site) = &before.site {
         let age = site.replay_age_ms.map_or_else(
             || "The age of its newest commit is not known.".to_owned(),
-            |age| format!("Its newest commit is {} old.", span(age)),
+            |age| format!("Its newest commit is {} old.", format_duration(age)),
         );
         let question = format!(
             "{} has received WAL up to {}. {age} Any later commits on the source cluster are missing here. Promote?",
@@ -191,17 +191,17 @@ async fn promote(frame: &Frame, args: &Promote) -> Result<(), Failure> {
         even_if_it_serves: args.even_if_it_serves,
         ..DirectSiteRequest::default()
     };
-    let after = direct(frame, &request, Kind::SitePromote, |cluster| {
+    let after = run_procedure(ctx, &request, Kind::SitePromote, |cluster| {
         cluster.site.is_none() && cluster.writable
     })
     .await?;
-    told(frame, &after, || {
+    print_result(ctx, &after, || {
         format!("{} accepts writes: its primary is {}", after.name, after.holder)
     })
 }
 
-fn told(frame: &Frame, after: &Cluster, text: impl Fn() -> String) -> Result<(), Failure> {
-    match frame.format {
+fn print_result(ctx: &CommandContext, after: &Cluster, text: impl Fn() -> String) -> Result<(), Failure> {
+    match ctx.format {
         Format::Json => output::json(after),
         Format::Table => output::line(text()),
     }
@@ -210,19 +210,19 @@ fn told(frame: &Frame, after: &Cluster, text: impl Fn() -> String) -> Result<(),
 /// Sends the request, and repeats it for up to `timeout` while it is refused for a reason that may be transient.
 /// The timeout does not run while the node `awaited` is recovering.
 async fn send(
-    frame: &Frame,
+    ctx: &CommandContext,
     request: &DirectSiteRequest,
     timeout: Duration,
     awaited: Option<&str>,
 ) -> Result<(), Failure> {
-    let asked = async |mut client: Client| client.direct_site(request.clone()).await;
-    let begun = Instant::now();
+    let rpc = async |mut client: Client| client.direct_site(request.clone()).await;
+    let started = Instant::now();
     let mut wait = RecoveryWait::new(timeout);
-    while let Err(failure) = frame.session.call(Intent::Write, asked).await {
+    while let Err(failure) = ctx.session.call(Intent::Write, rpc).await {
         let transient = matches!(&failure, Failure::Refused { id, .. } if TRANSIENT.contains(&id.as_str()));
         if transient
             && let Some(name) = awaited
-            && let Ok(cluster) = frame.session.cluster().await
+            && let Ok(cluster) = ctx.session.cluster().await
             && let Some(member) = cluster.members.iter().find(|member| member.name == name)
         {
             wait.observe(member);
@@ -230,44 +230,44 @@ async fn send(
         if !transient || wait.has_expired() {
             return Err(failure);
         }
-        tokio::time::sleep(LOOK.max(begun.elapsed().min(timeout) / 10)).await;
+        tokio::time::sleep(POLL_INTERVAL.max(started.elapsed().min(timeout) / 10)).await;
     }
     Ok(())
 }
 
 /// Starts the procedure, and waits until it is done or canceled.
-async fn direct(
-    frame: &Frame,
+async fn run_procedure(
+    ctx: &CommandContext,
     request: &DirectSiteRequest,
     kind: Kind,
     done: impl Fn(&Cluster) -> bool,
 ) -> Result<Cluster, Failure> {
-    let earlier = procedure::newest(&frame.session, kind).await;
+    let earlier = procedure::newest(&ctx.session, kind).await;
     let earlier = earlier.filter(|earlier| earlier.ended_unix_ms.is_some());
-    send(frame, request, SETTLE_TIMEOUT, None).await?;
-    let begun = Instant::now();
-    let mut quiet = false;
+    send(ctx, request, SETTLE_TIMEOUT, None).await?;
+    let started = Instant::now();
+    let mut notice_printed = false;
     loop {
         // Keep waiting if no agent responds or the responding agent is behind.
-        if let Ok(cluster) = frame.session.cluster().await
+        if let Ok(cluster) = ctx.session.cluster().await
             && done(&cluster)
         {
-            frame.session.wait_until_visible().await;
+            ctx.session.wait_until_visible().await;
             return Ok(cluster);
         }
-        if let Some(own) = procedure::newest(&frame.session, kind).await
-            && own.state() == State::Canceled
-            && earlier.as_ref().is_none_or(|earlier| earlier.id < own.id)
+        if let Some(latest) = procedure::newest(&ctx.session, kind).await
+            && latest.state() == State::Canceled
+            && earlier.as_ref().is_none_or(|earlier| earlier.id < latest.id)
         {
             return Err(Failure::refused(
                 "procedure-canceled",
-                format!("procedure {} was canceled", own.id),
+                format!("procedure {} was canceled", latest.id),
             ));
         }
-        if begun.elapsed() > QUIET && !quiet {
-            quiet = true;
+        if started.elapsed() > WAIT_NOTICE_DELAY && !notice_printed {
+            notice_printed = true;
             eprintln!("the request is still in progress (see \"pgctl explain\"); Ctrl-C does not cancel it");
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

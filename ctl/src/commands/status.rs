@@ -1,11 +1,11 @@
 //! `pgctl status`: summarizes the cluster's health.
 
-use super::Frame;
+use super::CommandContext;
 use super::list::{headline, notes};
-use super::restart::restarts;
+use super::restart::describe_restart;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, text_or_dash};
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use proto::control::{Cluster, Disk, FeatureLevel, FenceLayer, Member};
 
 /// Show cluster health and current problems
@@ -25,26 +25,26 @@ pub struct Args {
     pub nagios: bool,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let cluster = frame.session.cluster().await?;
-    if frame.format == Format::Json {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let cluster = ctx.session.cluster().await?;
+    if ctx.format == Format::Json {
         output::json(&cluster)?;
     } else {
         lines(&cluster).iter().try_for_each(output::one_line)?;
     }
     if args.check && !cluster.writable {
         let message = format!("cluster \"{}\" does not accept writes", cluster.name);
-        let next = "Run \"pgctl explain\".".to_owned();
+        let hint = "Run \"pgctl explain\".".to_owned();
         return Err(Failure::Refused {
             id: "not-writable".to_owned(),
             message,
-            next,
+            hint,
         });
     }
     Ok(())
 }
 
-fn room(disk: &Disk) -> String {
+fn describe_disk(disk: &Disk) -> String {
     let purpose = match (disk.data, disk.wal) {
         (true, true) => "data and WAL",
         (false, true) => "WAL",
@@ -55,7 +55,7 @@ fn room(disk: &Disk) -> String {
 }
 
 /// Describes the fencing layers that stop a member's server if its agent fails to.
-fn fencing(member: &Member) -> Option<String> {
+fn describe_fencing(member: &Member) -> Option<String> {
     let layer = |name: &str, layer: &FenceLayer| match layer.detail.as_str() {
         "" => format!("{name} {}", layer.state),
         detail => format!("{name} {} ({detail})", layer.state),
@@ -72,7 +72,7 @@ fn fencing(member: &Member) -> Option<String> {
 }
 
 /// Describes the feature level and the members that hold it back. Returns `None` at the newest level.
-fn held_back(level: &FeatureLevel) -> Option<String> {
+fn describe_feature_level(level: &FeatureLevel) -> Option<String> {
     let by: Vec<String> = level
         .held_back_by
         .iter()
@@ -94,7 +94,7 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         .find(|member| member.holder)
         .and_then(|member| member.lease_left_ms);
     if let Some(left) = lease {
-        fact("lease", format!("{} left", span(left)));
+        fact("lease", format!("{} left", format_duration(left)));
     }
     for (name, value) in cluster.safety.iter().flat_map(super::safety::facts) {
         fact(name, value);
@@ -109,16 +109,16 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
             cluster.answered_by, cluster.agent_version, cluster.applied_index
         ),
     );
-    let heard = cluster
+    let reporting = cluster
         .members
         .iter()
         .filter(|member| !matches!(member.state.as_str(), "silent" | "unknown"))
         .count();
     fact(
         "members",
-        format!("{heard} of {} reporting", cluster.members.len()),
+        format!("{reporting} of {} reporting", cluster.members.len()),
     );
-    if let Some(level) = cluster.feature_level.as_ref().and_then(held_back) {
+    if let Some(level) = cluster.feature_level.as_ref().and_then(describe_feature_level) {
         fact("feature level", level);
     }
     if let Some(last) = cluster.history.last() {
@@ -170,41 +170,41 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
             format!("switchover to {to}, {}", utc(planned.due_unix_ms)),
         );
     }
-    if let Some(order) = &cluster.restart {
-        fact("restart", restarts(order));
+    if let Some(request) = &cluster.restart {
+        fact("restart", describe_restart(request));
     }
-    if let Some(order) = &cluster.failover_order {
+    if let Some(request) = &cluster.failover_order {
         fact(
             "manual failover",
-            format!("to {}, since {}", order.to, utc(order.since_unix_ms)),
+            format!("to {}, since {}", request.to, utc(request.since_unix_ms)),
         );
     }
     // An agent too old to report `open_port` has no authentication either.
-    let heard = cluster
+    let reporting = cluster
         .members
         .iter()
         .filter(|member| member.report_age_ms.is_some());
-    let open: Vec<&str> = heard
+    let open: Vec<&str> = reporting
         .filter(|member| member.open_port.unwrap_or(true))
         .map(|member| member.name.as_str())
         .collect();
     if !open.is_empty() {
-        let whose = open.join(", ");
+        let names = open.join(", ");
         fact(
             "open ports",
             format!(
-                "{whose}: authentication is disabled, so any client has full control; see docs/security.md"
+                "{names}: authentication is disabled, so any client has full control; see docs/security.md"
             ),
         );
     }
     for member in &cluster.members {
-        if let Some(layers) = fencing(member) {
+        if let Some(layers) = describe_fencing(member) {
             fact(&format!("fencing of {}", member.name), layers);
         }
     }
     for member in &cluster.members {
         for disk in &member.disks {
-            fact(&format!("disk of {}", member.name), room(disk));
+            fact(&format!("disk of {}", member.name), describe_disk(disk));
         }
     }
     for member in &cluster.members {
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
     use proto::control::HeldBack;
 
-    fn shown(level: u64, held_back_by: Vec<HeldBack>) -> Option<String> {
+    fn feature_level_line(level: u64, held_back_by: Vec<HeldBack>) -> Option<String> {
         let lines = lines(&Cluster {
             feature_level: Some(FeatureLevel {
                 level,
@@ -234,13 +234,13 @@ mod tests {
     }
 
     #[test]
-    fn the_feature_level_is_shown_while_it_is_not_the_newest_with_whom_it_waits_for() {
-        assert_eq!(shown(1, Vec::new()), None);
+    fn shows_outdated_feature_level_with_blocking_nodes() {
+        assert_eq!(feature_level_line(1, Vec::new()), None);
         let n2 = HeldBack {
             node: "n2".to_owned(),
             why: "upgrade its agent".to_owned(),
         };
-        let line = shown(0, vec![n2]).expect("shown");
+        let line = feature_level_line(0, vec![n2]).expect("shown");
         assert!(
             line.contains("0 of 1, held back by n2 (upgrade its agent)"),
             "{line}"

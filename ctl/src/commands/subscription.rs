@@ -100,23 +100,23 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
 
 impl Create {
     async fn run(&self) -> Result<(), Failure> {
-        let client = Server::of(&self.string)?.connect(None).await?;
-        let publisher = Server::of(&self.from)?.connect(None).await?;
+        let client = Server::parse(&self.string)?.connect(None).await?;
+        let publisher = Server::parse(&self.from)?.connect(None).await?;
         let names: Vec<String> = self.publications.iter().map(|one| literal(one)).collect();
         let names = names.join(", ");
-        let there = rows(
+        let existing = rows(
             &publisher,
             &format!("SELECT pubname FROM pg_publication WHERE pubname IN ({names})"),
         )
         .await?;
-        if there.len() < self.publications.len() {
+        if existing.len() < self.publications.len() {
             return Err(Failure::Refused {
                 id: "no-publication".to_owned(),
                 message: format!(
                     "at least one of these publications does not exist: {}",
                     self.publications.join(", ")
                 ),
-                next: "Run \"pgctl publication show\" or \"pgctl publication create\" on the publisher."
+                hint: "Run \"pgctl publication show\" or \"pgctl publication create\" on the publisher."
                     .to_owned(),
             });
         }
@@ -142,7 +142,7 @@ impl Create {
                     "published tables are missing on the subscriber: {}",
                     missing.join(", ")
                 ),
-                next: format!(
+                hint: format!(
                     "Logical replication does not create tables. Run \"pg_dump --schema-only -t {}\" on the publisher and load the output here.",
                     missing[0]
                 ),
@@ -166,11 +166,11 @@ impl Create {
 }
 
 async fn show(format: Format, string: &str) -> Result<(), Failure> {
-    let client = Server::of(string)?.connect(None).await?;
+    let client = Server::parse(string)?.connect(None).await?;
     // The view does not exist before PostgreSQL 15.
     let statistics = rows(&client, STATISTICS).await.unwrap_or_default();
-    let counted = |of: &str, counts: &dyn Fn(&str) -> bool| {
-        let row = statistics.iter().find(|row| row[0].as_deref() == Some(of))?;
+    let sum_counters = |subscription_name: &str, counts: &dyn Fn(&str) -> bool| {
+        let row = statistics.iter().find(|row| row[0].as_deref() == Some(subscription_name))?;
         let found: serde_json::Map<String, serde_json::Value> =
             serde_json::from_str(row[1].as_deref()?).ok()?;
         let counts: Vec<u64> = found
@@ -185,9 +185,9 @@ async fn show(format: Format, string: &str) -> Result<(), Failure> {
         let text = |at: usize| row[at].clone().unwrap_or_default();
         let number = |at: usize| text(at).parse().unwrap_or_default();
         all.push(Subscription {
-            behind_bytes: behind(&text(5), &text(6)).await,
-            errors: counted(&text(0), &|name| name.ends_with("_error_count")),
-            conflicts: counted(&text(0), &|name| name.starts_with("confl_")),
+            behind_bytes: publisher_lag(&text(5), &text(6)).await,
+            errors: sum_counters(&text(0), &|name| name.ends_with("_error_count")),
+            conflicts: sum_counters(&text(0), &|name| name.starts_with("confl_")),
             name: text(0),
             enabled: text(1) == "t",
             runs: text(2) == "t",
@@ -228,8 +228,8 @@ async fn show(format: Format, string: &str) -> Result<(), Failure> {
 }
 
 /// Queries the publisher for the lag of the subscription's slot, in bytes.
-async fn behind(conninfo: &str, slot: &str) -> Option<u64> {
-    let publisher = Server::of(conninfo).ok()?.connect(None).await.ok()?;
+async fn publisher_lag(conninfo: &str, slot: &str) -> Option<u64> {
+    let publisher = Server::parse(conninfo).ok()?.connect(None).await.ok()?;
     let sql = format!(
         "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint FROM pg_replication_slots WHERE slot_name = {}",
         literal(slot)
@@ -245,7 +245,7 @@ async fn behind(conninfo: &str, slot: &str) -> Option<u64> {
 }
 
 async fn sequences(subscription: &str, string: &str, ahead: u32) -> Result<(), Failure> {
-    let client = Server::of(string)?.connect(None).await?;
+    let client = Server::parse(string)?.connect(None).await?;
     let conninfo = format!(
         "SELECT subconninfo FROM pg_subscription WHERE subname = {}",
         literal(subscription)
@@ -259,9 +259,9 @@ async fn sequences(subscription: &str, string: &str, ahead: u32) -> Result<(), F
     let conninfo = conninfo.ok_or_else(|| Failure::Refused {
         id: "no-subscription".to_owned(),
         message: format!("subscription \"{subscription}\" does not exist"),
-        next: "List the subscriptions with \"pgctl subscription show\".".to_owned(),
+        hint: "List the subscriptions with \"pgctl subscription show\".".to_owned(),
     })?;
-    let publisher = Server::of(&conninfo)?.connect(None).await?;
+    let publisher = Server::parse(&conninfo)?.connect(None).await?;
     let mut set = 0;
     for row in rows(&publisher, SEQUENCES).await? {
         let (Some(sequence), Some(value)) = (&row[0], &row[1]) else {
@@ -275,11 +275,11 @@ async fn sequences(subscription: &str, string: &str, ahead: u32) -> Result<(), F
 /// Advances a sequence, but never lowers it, so that values used on the subscriber are not reused. Returns false if the
 /// subscriber has no such sequence.
 async fn advance(client: &Client, sequence: &str, value: &str, ahead: u32) -> Result<bool, Failure> {
-    let own = literal(sequence);
+    let sequence_literal = literal(sequence);
     let sql = format!(
-        "SELECT setval({own}, greatest({value} + {ahead} * abs(s.seqincrement) * sign(s.seqincrement), \
+        "SELECT setval({sequence_literal}, greatest({value} + {ahead} * abs(s.seqincrement) * sign(s.seqincrement), \
                                        coalesce(pg_sequence_last_value(s.seqrelid), {value}))::bigint) \
-         FROM pg_sequence s WHERE s.seqrelid = to_regclass({own})"
+         FROM pg_sequence s WHERE s.seqrelid = to_regclass({sequence_literal})"
     );
     Ok(!rows(client, &sql).await?.is_empty())
 }

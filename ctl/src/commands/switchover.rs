@@ -1,10 +1,10 @@
 //! `pgctl switchover`: a planned change of primary.
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::session::{Client, Intent, Session};
-use crate::wall_time::{span, to_come, utc};
+use crate::wall_time::{format_duration, parse_future_time, utc};
 use proto::control::{PlanSwitchoverRequest, Progress, SwitchoverRequest};
 
 /// Move the primary role to a standby without data loss
@@ -36,15 +36,15 @@ pub struct Args {
     yes: bool,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let due = to_come("--at", args.at.as_deref())?;
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let due = parse_future_time("--at", args.at.as_deref())?;
     if !args.cancel {
         output::warn_unlogged("the switchover");
     }
     if due.is_some() || args.cancel {
-        return plan(frame, args, due).await;
+        return schedule_or_cancel(ctx, args, due).await;
     }
-    let cluster = frame.session.cluster().await?;
+    let cluster = ctx.session.cluster().await?;
     let target = args
         .to
         .as_deref()
@@ -63,24 +63,24 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
         to: args.to.clone().unwrap_or_default(),
         lose_slots: args.lose_slots,
     };
-    let end = frame
+    let last_progress = ctx
         .session
-        .follow(async |mut client| client.switchover(request.clone()).await, tell)
+        .follow(async |mut client| client.switchover(request.clone()).await, print_stage)
         .await?;
-    finish(frame, &end)
+    finish(ctx, &last_progress)
 }
 
 /// Schedules a switchover for `due`, or cancels one if `due` is `None`.
-async fn plan(frame: &Frame, args: &Args, due: Option<i64>) -> Result<(), Failure> {
+async fn schedule_or_cancel(ctx: &CommandContext, args: &Args, due: Option<i64>) -> Result<(), Failure> {
     let due_unix_ms = due.and_then(|due| u64::try_from(due).ok()).unwrap_or_default();
     let request = PlanSwitchoverRequest {
         request: Session::request_id(),
         to: args.to.clone().unwrap_or_default(),
         due_unix_ms,
     };
-    let asked = async |mut client: Client| client.plan_switchover(request.clone()).await;
-    let change = frame.session.call(Intent::Write, asked).await?;
-    if frame.format == Format::Json {
+    let rpc = async |mut client: Client| client.plan_switchover(request.clone()).await;
+    let change = ctx.session.call(Intent::Write, rpc).await?;
+    if ctx.format == Format::Json {
         return output::json(&change);
     }
     output::line(match (due_unix_ms, change.changed) {
@@ -94,12 +94,12 @@ async fn plan(frame: &Frame, args: &Args, due: Option<i64>) -> Result<(), Failur
 }
 
 /// Prints one progress message on standard error.
-pub fn tell(progress: &Progress) -> Result<(), Failure> {
+pub fn print_stage(progress: &Progress) -> Result<(), Failure> {
     if progress.outcome.is_none() {
         eprintln!(
             "[{:>8}] {}: {}",
-            span(progress.elapsed_ms),
-            output::plain(&progress.phase),
+            format_duration(progress.elapsed_ms),
+            output::escape_control(&progress.phase),
             limits::one_line(&progress.message)
         );
     }
@@ -107,20 +107,20 @@ pub fn tell(progress: &Progress) -> Result<(), Failure> {
 }
 
 /// Prints the outcome, and returns an error if the operation failed.
-pub fn finish(frame: &Frame, end: &Progress) -> Result<(), Failure> {
-    let outcome = end.outcome.clone().unwrap_or_default();
-    if frame.format == Format::Json {
-        output::json(end)?;
+pub fn finish(ctx: &CommandContext, last_progress: &Progress) -> Result<(), Failure> {
+    let outcome = last_progress.outcome.clone().unwrap_or_default();
+    if ctx.format == Format::Json {
+        output::json(last_progress)?;
     } else if outcome.succeeded {
-        output::one_line(format!("{} ({})", end.message, span(end.elapsed_ms)))?;
+        output::one_line(format!("{} ({})", last_progress.message, format_duration(last_progress.elapsed_ms)))?;
     }
     if outcome.succeeded {
         return Ok(());
     }
-    let next = "Check \"pgctl explain\" and \"pgctl status\".".to_owned();
+    let hint = "Check \"pgctl explain\" and \"pgctl status\".".to_owned();
     Err(Failure::Refused {
         id: "failed".to_owned(),
-        message: limits::one_line(&end.message),
-        next,
+        message: limits::one_line(&last_progress.message),
+        hint,
     })
 }

@@ -1,13 +1,13 @@
 //! `pgctl top`: shows a live view of the cluster.
 
-use super::Frame;
+use super::CommandContext;
 use super::events::events;
 use super::list::{headline, row};
-use super::restart::restarts;
+use super::restart::describe_restart;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 use crate::quantity::quantity;
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use agent_core::units::Unit;
 use proto::control::{Cluster, Event, Member};
 use std::collections::{BTreeMap, VecDeque};
@@ -38,7 +38,7 @@ pub struct Args {
 /// The samples from earlier refreshes: each node's WAL position, and when it was observed.
 #[derive(Default)]
 struct Positions {
-    seen: BTreeMap<String, (Instant, u64)>,
+    last_seen: BTreeMap<String, (Instant, u64)>,
     /// Each standby's latest replay lags.
     lags: BTreeMap<String, VecDeque<Option<u64>>>,
 }
@@ -64,8 +64,8 @@ impl Positions {
 
     /// Returns the WAL rate in bytes per second since the previous sample, or `None` for the first sample.
     fn rate(&mut self, member: &Member, now: Instant) -> Option<u64> {
-        let end = position(member.lsn.as_deref()?)?;
-        let (at, before) = self.seen.insert(member.name.clone(), (now, end))?;
+        let end = parse_lsn(member.lsn.as_deref()?)?;
+        let (at, before) = self.last_seen.insert(member.name.clone(), (now, end))?;
         let ms = u64::try_from(now.duration_since(at).as_millis())
             .ok()
             .filter(|ms| *ms > 0)?;
@@ -76,7 +76,7 @@ impl Positions {
 }
 
 /// Parses an LSN into a byte position.
-fn position(text: &str) -> Option<u64> {
+fn parse_lsn(text: &str) -> Option<u64> {
     let (high, low) = text.split_once('/')?;
     let (high, low) = (
         u64::from_str_radix(high, 16).ok()?,
@@ -85,33 +85,33 @@ fn position(text: &str) -> Option<u64> {
     high.checked_mul(1 << 32)?.checked_add(low)
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     tokio::select! {
-        shown = show(frame, args) => shown,
+        result = show(ctx, args) => result,
         () = crate::keyboard::quit(), if !args.once => Ok(()),
     }
 }
 
-async fn show(frame: &Frame, args: &Args) -> Result<(), Failure> {
+async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let mut positions = Positions::default();
     let mut first = true;
     loop {
-        let looked = frame.session.cluster().await;
-        let page = match looked {
-            Ok(cluster) if frame.format == Format::Json => {
+        let cluster_result = ctx.session.cluster().await;
+        let page = match cluster_result {
+            Ok(cluster) if ctx.format == Format::Json => {
                 output::json_line(&cluster)?;
                 None
             }
             Ok(cluster) => {
-                let told = events(frame, 0).await.unwrap_or_default();
-                let skipped = told.len().saturating_sub(args.events);
+                let recent_events = events(ctx, 0).await.unwrap_or_default();
+                let skipped = recent_events.len().saturating_sub(args.events);
                 let mut page = page(
                     &cluster,
-                    told.iter().skip(skipped),
+                    recent_events.iter().skip(skipped),
                     &mut positions,
                     Instant::now(),
                 );
-                for line in super::procedure::running(&frame.session).await {
+                for line in super::procedure::running(&ctx.session).await {
                     page += &format!("\n{}", limits::one_line(&line));
                 }
                 Some(page)
@@ -130,7 +130,7 @@ async fn show(frame: &Frame, args: &Args) -> Result<(), Failure> {
             }
             output::line(page)?;
         }
-        if args.once && (!first || frame.format == Format::Json) {
+        if args.once && (!first || ctx.format == Format::Json) {
             return Ok(());
         }
         first = false;
@@ -145,7 +145,7 @@ fn page<'a>(
     now: Instant,
 ) -> String {
     let mut lines = vec![headline(cluster)];
-    lines.extend(under_way(cluster).iter().map(|line| limits::one_line(line)));
+    lines.extend(activity_lines(cluster).iter().map(|line| limits::one_line(line)));
     let facts = cluster.safety.iter().flat_map(super::safety::facts);
     lines.extend(facts.map(|(name, value)| format!("{name:<16} {}", limits::one_line(&value))));
     lines.push(String::new());
@@ -175,7 +175,7 @@ fn page<'a>(
         "POSTGRES",
         "NOTES",
     ];
-    lines.push(output::in_columns(&headings, rows));
+    lines.push(output::format_table(&headings, rows));
     lines.extend(
         cluster
             .members
@@ -195,12 +195,12 @@ fn page<'a>(
 }
 
 /// Describes the lease and the operations in progress.
-fn under_way(cluster: &Cluster) -> Vec<String> {
+fn activity_lines(cluster: &Cluster) -> Vec<String> {
     let holder = cluster.members.iter().find(|member| member.holder);
     let lease = holder.and_then(|member| member.lease_left_ms);
     let mut lines = vec![format!(
         "lease: {} left, Raft leader: {}, log index {}",
-        lease.map_or_else(|| "none".to_owned(), span),
+        lease.map_or_else(|| "none".to_owned(), format_duration),
         output::text_or_dash(&cluster.raft_leader),
         cluster.applied_index
     )];
@@ -214,7 +214,7 @@ fn under_way(cluster: &Cluster) -> Vec<String> {
         lines.push(format!("switchover scheduled for {}", utc(planned.due_unix_ms)));
     }
     if let Some(order) = &cluster.restart {
-        lines.push(format!("restart of {}", restarts(order)));
+        lines.push(format!("restart of {}", describe_restart(order)));
     }
     if !cluster.restore.is_empty() {
         lines.push(format!("restore of the cluster: {}", cluster.restore));
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wal_is_counted_between_two_looks_and_never_backwards() {
+    fn wal_rate_needs_two_samples_and_ignores_rewinds() {
         let member = |lsn: &str| Member {
             name: "n1".to_owned(),
             lsn: Some(lsn.to_owned()),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_says_what_is_under_way() {
+    fn page_shows_operations_in_progress() {
         let cluster = Cluster {
             name: "main".to_owned(),
             restore: "inspecting on n2".to_owned(),

@@ -1,6 +1,6 @@
 //! `pgctl topology`: shows the replication tree.
 
-use super::Frame;
+use super::CommandContext;
 use super::list::{headline, notes};
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
@@ -14,9 +14,9 @@ Examples:
   pgctl topology -o json      # the same document as `pgctl list`; see `upstream`")]
 pub struct Args {}
 
-pub async fn run(frame: &Frame, _: &Args) -> Result<(), Failure> {
-    let cluster = frame.session.cluster().await?;
-    if frame.format == Format::Json {
+pub async fn run(ctx: &CommandContext, _: &Args) -> Result<(), Failure> {
+    let cluster = ctx.session.cluster().await?;
+    if ctx.format == Format::Json {
         return output::json(&cluster);
     }
     output::line(headline(&cluster))?;
@@ -26,7 +26,7 @@ pub async fn run(frame: &Frame, _: &Args) -> Result<(), Failure> {
 /// Renders the members as a tree. Each appears exactly once, even if the reported upstreams are inconsistent.
 pub(super) fn tree(cluster: &Cluster) -> Vec<String> {
     let mut lines = Vec::new();
-    let mut shown = vec![false; cluster.members.len()];
+    let mut visited = vec![false; cluster.members.len()];
     let members = &cluster.members;
     let has_upstream = |member: &Member| {
         members
@@ -34,14 +34,14 @@ pub(super) fn tree(cluster: &Cluster) -> Vec<String> {
             .any(|other| other.name != member.name && streams_from(member, other))
     };
     for index in 0..members.len() {
-        if !shown[index] && (members[index].holder || !has_upstream(&members[index])) {
-            branch(members, index, "", "", &mut shown, &mut lines);
+        if !visited[index] && (members[index].holder || !has_upstream(&members[index])) {
+            branch(members, index, "", "", &mut visited, &mut lines);
         }
     }
     // Standbys whose upstreams form a cycle have no root and are still unvisited.
     for index in 0..members.len() {
-        if !shown[index] {
-            branch(members, index, "", "", &mut shown, &mut lines);
+        if !visited[index] {
+            branch(members, index, "", "", &mut visited, &mut lines);
         }
     }
     lines
@@ -56,20 +56,20 @@ fn branch(
     index: usize,
     own_indent: &str,
     inner_indent: &str,
-    shown: &mut [bool],
+    visited: &mut [bool],
     lines: &mut Vec<String>,
 ) {
-    shown[index] = true;
+    visited[index] = true;
     lines.push(format!("{own_indent}{}", label(&members[index])));
-    let below: Vec<usize> = (0..members.len())
-        .filter(|other| !shown[*other] && streams_from(&members[*other], &members[index]))
+    let children: Vec<usize> = (0..members.len())
+        .filter(|other| !visited[*other] && streams_from(&members[*other], &members[index]))
         .collect();
-    for (place, other) in below.iter().enumerate() {
-        let last = place + 1 == below.len();
-        let own = format!("{inner_indent}{}", if last { "└─ " } else { "├─ " });
+    for (position, other) in children.iter().enumerate() {
+        let last = position + 1 == children.len();
+        let child_indent = format!("{inner_indent}{}", if last { "└─ " } else { "├─ " });
         let inner = format!("{inner_indent}{}", if last { "   " } else { "│  " });
-        if !shown[*other] {
-            branch(members, *other, &own, &inner, shown, lines);
+        if !visited[*other] {
+            branch(members, *other, &child_indent, &inner, visited, lines);
         }
     }
 }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_is_shown_once_also_in_a_circle_or_with_a_stale_upstream() {
+    fn shows_each_member_once_despite_cycles_or_stale_upstreams() {
         let members = vec![
             member("n1", "n2"),
             member("n2", "n3"),

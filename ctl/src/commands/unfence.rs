@@ -1,6 +1,6 @@
 //! `pgctl unfence`: returns a manually fenced node to service.
 
-use super::Frame;
+use super::CommandContext;
 use super::pause::report;
 use crate::failure::Failure;
 use crate::session::{Client, Intent, Session};
@@ -15,13 +15,13 @@ pub struct Args {
     node: String,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let request = UnfenceNodeRequest {
         request: Session::request_id(),
         name: args.node.clone(),
     };
-    let ask = async |mut client: Client| client.unfence_node(request.clone()).await;
-    let change = frame.session.call(Intent::Write, ask).await?;
-    let done = format!("{} is unfenced and will start as a standby", args.node);
-    report(frame, &change, &done, "the node is not fenced")
+    let rpc = async |mut client: Client| client.unfence_node(request.clone()).await;
+    let change = ctx.session.call(Intent::Write, rpc).await?;
+    let message = format!("{} is unfenced and will start as a standby", args.node);
+    report(ctx, &change, &message, "the node is not fenced")
 }

@@ -11,25 +11,25 @@ use proto::upgrade::upgrade_client::UpgradeClient;
 use proto::upgrade::{
     CompareRequest, DirectRequest, PlanReply, PlanRequest, StartRequest, Status, StatusRequest, UpgradeState,
 };
-use reports::{blocked, finished, moved, show, tell_plan};
+use reports::{count_blocking_checks, print_finished, print_cutover_result, show, print_plan};
 use std::time::{Duration, Instant};
 use tonic::Response;
 use tonic::transport::Channel;
 
 /// The interval between status requests.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a phase may last before a notice is printed.
-const QUIET: Duration = Duration::from_secs(20);
+const WAIT_NOTICE_INTERVAL: Duration = Duration::from_secs(20);
 /// The number of polls to wait for the measured write downtime.
-const LOOKS: u32 = 25;
+const DOWNTIME_POLLS: u32 = 25;
 /// The same limit after `pg_upgrade`, when the new servers must start first.
-const IN_PLACE_LOOKS: u32 = 600;
+const IN_PLACE_DOWNTIME_POLLS: u32 = 600;
 /// The number of polls to wait for the reason why a request was not executed.
-const REASON_LOOKS: u32 = 15;
+const REASON_POLLS: u32 = 15;
 /// How long the agents may be unavailable after they have accepted a request.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for requests that make an agent inspect every database.
-const LONG: Duration = Duration::from_secs(120);
+const PLAN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Upgrade PostgreSQL to a new major version, with a short cutover and rollback
 ///
@@ -67,7 +67,7 @@ enum Command {
     /// Switch clients to the new cluster; if the cutover times out, they stay on the old cluster
     ///
     /// First compares both clusters, and copies what replication does not. Any other difference must be accepted.
-    Cutover(Accepting),
+    Cutover(AcceptArgs),
     /// Switch clients back to the old cluster, keeping all writes (except after --pg-upgrade)
     Rollback(RollbackArgs),
     /// Pause copying and replication; the old cluster retains the WAL that is not yet replicated
@@ -79,13 +79,13 @@ enum Command {
     /// Exits with code 1 if a table differs.
     Compare,
     /// Abort the upgrade and remove the new cluster, before a cutover or after a rollback
-    Abort(Answer),
+    Abort(ConfirmArgs),
     /// Back up the new cluster and complete the upgrade; rollback is then impossible
-    Finish(Accepting),
+    Finish(AcceptArgs),
 }
 
 #[derive(Debug, Clone, clap::Args)]
-struct Version {
+struct TargetArgs {
     /// Target PostgreSQL major version
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(13..100))]
     to: u32,
@@ -112,7 +112,7 @@ struct Version {
 #[derive(Debug, clap::Args)]
 struct PlanArgs {
     #[command(flatten)]
-    version: Version,
+    version: TargetArgs,
     /// Also load the configuration and the schema into a temporary server of the new version
     #[arg(long)]
     rehearse: bool,
@@ -124,11 +124,11 @@ struct RollbackArgs {
     #[arg(long)]
     accept_data_loss: bool,
     #[command(flatten)]
-    answer: Accepting,
+    answer: AcceptArgs,
 }
 
 #[derive(Debug, clap::Args)]
-struct Accepting {
+struct AcceptArgs {
     /// Proceed despite the difference that an earlier attempt has named; a trailing * matches any rest (repeatable)
     #[arg(long, value_name = "NAME")]
     accept: Vec<String>,
@@ -137,19 +137,19 @@ struct Accepting {
     yes: bool,
 }
 
-impl Accepting {
-    fn request(&self, order: &str) -> DirectRequest {
+impl AcceptArgs {
+    fn request(&self, command: &str) -> DirectRequest {
         DirectRequest {
             accept: self.accept.clone(),
-            ..request(order)
+            ..request(command)
         }
     }
 }
 
-fn request(order: &str) -> DirectRequest {
+fn request(command: &str) -> DirectRequest {
     DirectRequest {
         request: Session::request_id(),
-        order: order.to_owned(),
+        order: command.to_owned(),
         ..DirectRequest::default()
     }
 }
@@ -157,7 +157,7 @@ fn request(order: &str) -> DirectRequest {
 #[derive(Debug, clap::Args)]
 struct StartArgs {
     #[command(flatten)]
-    version: Version,
+    version: TargetArgs,
     /// Keep the cluster's name, and move the new servers and agents to the original ports at `finish` (recommended)
     #[arg(long)]
     replace: bool,
@@ -168,11 +168,11 @@ struct StartArgs {
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     port_offset: u32,
     #[command(flatten)]
-    answer: Answer,
+    answer: ConfirmArgs,
 }
 
 #[derive(Debug, Clone, Copy, clap::Args)]
-struct Answer {
+struct ConfirmArgs {
     /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
@@ -187,36 +187,36 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             let timeout = if *rehearse {
                 crate::session::NO_TIMEOUT
             } else {
-                LONG
+                PLAN_TIMEOUT
             };
-            let reply = plan(&globals.session()?.at_least(timeout), version, *rehearse).await?;
-            tell_plan(globals.output, version.to, &reply)
+            let reply = plan(&globals.session()?.with_min_timeout(timeout), version, *rehearse).await?;
+            print_plan(globals.output, version.to, &reply)
         }
         Command::Start(args) => start(globals, args).await,
         Command::Status => show(globals.output, &status(&session).await?),
         Command::Cutover(answer) => {
             let in_place = is_in_place(&session).await?;
-            let (question, undone, looks) = match in_place {
+            let (question, reverted_phases, max_polls) = match in_place {
                 true => (
                     "Switch to the new version? The database is unavailable until pg_upgrade completes.",
                     &["ready", "building"][..],
-                    IN_PLACE_LOOKS,
+                    IN_PLACE_DOWNTIME_POLLS,
                 ),
                 false => (
                     "Switch all clients to the new cluster?",
                     &["following"][..],
-                    LOOKS,
+                    DOWNTIME_POLLS,
                 ),
             };
             if in_place {
                 output::warn_unlogged("the cutover");
             }
             confirm(question, answer.yes)?;
-            let end = order(&session, answer.request("cutover"), &["switched"], undone).await?;
-            let end = with_its_pause(&session, end, looks).await;
-            moved(
+            let state = execute_request(&session, answer.request("cutover"), &["switched"], reverted_phases).await?;
+            let state = wait_for_downtime(&session, state, max_polls).await;
+            print_cutover_result(
                 globals.output,
-                &end,
+                &state,
                 "the new cluster is serving clients; `pgctl upgrade rollback` switches them back",
             )
         }
@@ -231,31 +231,31 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 accept_data_loss: args.accept_data_loss,
                 ..request("rollback")
             };
-            order(&session, request, &[], &[]).await?;
+            execute_request(&session, request, &[], &[]).await?;
             output::line("the old version is serving clients again, and the new cluster is removed")
         }
         Command::Rollback(args) => {
             confirm("Switch all clients back to the old cluster?", args.answer.yes)?;
-            let end = order(
+            let state = execute_request(
                 &session,
                 args.answer.request("rollback"),
                 &["following"],
                 &["switched"],
             )
             .await?;
-            let end = with_its_pause(&session, end, LOOKS).await;
-            moved(
+            let state = wait_for_downtime(&session, state, DOWNTIME_POLLS).await;
+            print_cutover_result(
                 globals.output,
-                &end,
+                &state,
                 "the old cluster is serving clients again, and the new cluster replicates from it",
             )
         }
-        Command::Pause => direct(globals, "pause").await,
-        Command::Resume => direct(globals, "resume").await,
+        Command::Pause => send_command(globals, "pause").await,
+        Command::Resume => send_command(globals, "resume").await,
         Command::Compare => compare(globals).await,
         Command::Abort(answer) => {
             confirm("Abort the upgrade and remove the new cluster?", answer.yes)?;
-            order(&session, request("abort"), &[], &[]).await?;
+            execute_request(&session, request("abort"), &[], &[]).await?;
             output::line("upgrade aborted; each node removes its part of the new cluster")
         }
         Command::Finish(answer) => {
@@ -264,30 +264,30 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 answer.yes,
             )?;
             let old = session.cluster().await?;
-            let end = order(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
-            if end.replace {
+            let state = execute_request(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
+            if state.replace {
                 replacement::wait(&session, &old).await;
             }
             if globals.output == Format::Json {
-                return output::json(&end);
+                return output::json(&state);
             }
-            finished(&end)
+            print_finished(&state)
         }
     }
 }
 
-async fn ask<T>(
+async fn call_upgrade<T>(
     session: &Session,
     intent: Intent,
-    ask: impl AsyncFn(Client) -> Result<Response<T>, tonic::Status>,
+    rpc: impl AsyncFn(Client) -> Result<Response<T>, tonic::Status>,
 ) -> Result<T, Failure> {
-    let over = async |channel: Channel| ask(Client::new(channel)).await;
-    session.call_over(intent, over).await
+    let on_channel = async |channel: Channel| rpc(Client::new(channel)).await;
+    session.call_with_channel(intent, on_channel).await
 }
 
 async fn status(session: &Session) -> Result<Status, Failure> {
-    let asked = async |mut client: Client| client.get_status(StatusRequest {}).await;
-    ask(session, Intent::Read, asked).await
+    let rpc = async |mut client: Client| client.get_status(StatusRequest {}).await;
+    call_upgrade(session, Intent::Read, rpc).await
 }
 
 /// Returns the status after a request was accepted, retrying while the agents are unavailable. A failure to read it
@@ -296,7 +296,7 @@ async fn progress(session: &Session) -> Result<Status, Failure> {
     let begun = Instant::now();
     loop {
         match status(session).await {
-            Err(_) if begun.elapsed() < RECONNECT_TIMEOUT => tokio::time::sleep(LOOK).await,
+            Err(_) if begun.elapsed() < RECONNECT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             answer => return answer.map_err(|failure| unconfirmed(&failure.message())),
         }
     }
@@ -305,7 +305,7 @@ async fn progress(session: &Session) -> Result<Status, Failure> {
 fn unconfirmed(cause: &str) -> Failure {
     Failure::Unknown {
         message: format!("could not confirm the result of the accepted request: {cause}"),
-        next: "Check \"pgctl upgrade status\" and \"pgctl events\".".to_owned(),
+        hint: "Check \"pgctl upgrade status\" and \"pgctl events\".".to_owned(),
     }
 }
 
@@ -315,7 +315,7 @@ async fn is_in_place(session: &Session) -> Result<bool, Failure> {
     Ok(upgrade.is_some_and(|upgrade| !upgrade.pg_upgrade.is_empty()))
 }
 
-async fn plan(session: &Session, version: &Version, rehearse: bool) -> Result<PlanReply, Failure> {
+async fn plan(session: &Session, version: &TargetArgs, rehearse: bool) -> Result<PlanReply, Failure> {
     let request = PlanRequest {
         to: version.to,
         bin_dir: version.bin_dir.clone(),
@@ -323,14 +323,14 @@ async fn plan(session: &Session, version: &Version, rehearse: bool) -> Result<Pl
         copies_files: version.copy_files,
         rehearse,
     };
-    let asked = async |mut client: Client| client.plan(request.clone()).await;
-    ask(session, Intent::Read, asked).await
+    let rpc = async |mut client: Client| client.plan(request.clone()).await;
+    call_upgrade(session, Intent::Read, rpc).await
 }
 
 async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
-    let reply = plan(&globals.session()?.at_least(LONG), &args.version, false).await?;
-    if blocked(&reply) > 0 {
-        return tell_plan(globals.output, args.version.to, &reply);
+    let reply = plan(&globals.session()?.with_min_timeout(PLAN_TIMEOUT), &args.version, false).await?;
+    if count_blocking_checks(&reply) > 0 {
+        return print_plan(globals.output, args.version.to, &reply);
     }
     let question = format!(
         "Create a PostgreSQL {} cluster next to this one?",
@@ -348,29 +348,29 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         preview_role: args.preview_role.clone().unwrap_or_default(),
         ..Default::default()
     };
-    let asked = async |mut client: Client| client.start(request.clone()).await;
-    let begun = ask(&globals.session()?.at_least(LONG), Intent::Write, asked).await?;
+    let rpc = async |mut client: Client| client.start(request.clone()).await;
+    let begun = call_upgrade(&globals.session()?.with_min_timeout(PLAN_TIMEOUT), Intent::Write, rpc).await?;
     show(globals.output, &begun)
 }
 
-async fn direct(globals: &Globals, order: &str) -> Result<(), Failure> {
-    let request = request(order);
-    let asked = async |mut client: Client| client.direct(request.clone()).await;
-    let status = ask(&globals.session()?, Intent::Write, asked).await?;
+async fn send_command(globals: &Globals, command: &str) -> Result<(), Failure> {
+    let request = request(command);
+    let rpc = async |mut client: Client| client.direct(request.clone()).await;
+    let status = call_upgrade(&globals.session()?, Intent::Write, rpc).await?;
     show(globals.output, &status)
 }
 
 /// Compares the tables of the old and the new cluster, and prints each result as it arrives.
 async fn compare(globals: &Globals) -> Result<(), Failure> {
-    let session = globals.session()?.at_least(crate::session::NO_TIMEOUT);
+    let session = globals.session()?.with_min_timeout(crate::session::NO_TIMEOUT);
     let mut request = CompareRequest {
         batch: true,
         ..CompareRequest::default()
     };
     let (mut all, mut differing) = (Vec::new(), 0);
     loop {
-        let asked = async |mut client: Client| client.compare(request.clone()).await;
-        let reply = ask(&session, Intent::Read, asked).await?;
+        let rpc = async |mut client: Client| client.compare(request.clone()).await;
+        let reply = call_upgrade(&session, Intent::Read, rpc).await?;
         if reply.table.is_empty() {
             break;
         }
@@ -397,7 +397,7 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         _ => Err(Failure::Refused {
             id: "sides-differ".to_owned(),
             message: format!("{differing} of {} tables differ", all.len()),
-            next:
+            hint:
                 "Check whether a client wrote to the subscribing cluster. Run `pgctl upgrade abort` and start again."
                     .to_owned(),
         }),
@@ -406,30 +406,30 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
 
 /// Sends a request and waits for its result.
 ///
-/// The request succeeds when the phase is in `done`, or, if `done` is empty, when the upgrade no longer exists. It
-/// fails when the phase is in `undone` and the request is no longer pending.
-async fn order(
+/// The request succeeds when the phase is in `success_phases`, or, if `success_phases` is empty, when the upgrade no longer exists. It
+/// fails when the phase is in `reverted_phases` and the request is no longer pending.
+async fn execute_request(
     session: &Session,
     request: DirectRequest,
-    done: &[&str],
-    undone: &[&str],
+    success_phases: &[&str],
+    reverted_phases: &[&str],
 ) -> Result<UpgradeState, Failure> {
-    let asked = async |mut client: Client| client.direct(request.clone()).await;
-    let mut last = match ask(session, Intent::Write, asked).await {
+    let rpc = async |mut client: Client| client.direct(request.clone()).await;
+    let mut last = match call_upgrade(session, Intent::Write, rpc).await {
         // The request ID makes a second attempt safe.
         Err(unknown @ Failure::Unknown { .. }) => {
-            ask(session, Intent::Write, asked).await.or(Err(unknown))?
+            call_upgrade(session, Intent::Write, rpc).await.or(Err(unknown))?
         }
         answer => answer?,
     };
-    let mut told = String::new();
-    let mut seen = None;
-    let mut reason_awaited = REASON_LOOKS;
-    let mut news = (String::new(), Instant::now());
+    let mut last_note = String::new();
+    let mut last_seen = None;
+    let mut reason_polls_left = REASON_POLLS;
+    let mut last_change = (String::new(), Instant::now());
     loop {
         let Some(upgrade) = last.upgrade else {
             // After a finish, only an agent that has already moved to the new cluster reports no upgrade.
-            if let Some(finishing) = seen.filter(|it: &UpgradeState| it.replace && request.order == "finish")
+            if let Some(finishing) = last_seen.filter(|it: &UpgradeState| it.replace && request.order == "finish")
             {
                 return Ok(UpgradeState {
                     phase: "finished".to_owned(),
@@ -437,41 +437,41 @@ async fn order(
                     ..finishing
                 });
             }
-            if !done.is_empty() {
+            if !success_phases.is_empty() {
                 return Err(unconfirmed("the agent reports no upgrade in progress"));
             }
             session.wait_until_visible().await;
             return Ok(UpgradeState::default());
         };
-        seen = Some(upgrade.clone());
-        if news.0 != upgrade.phase {
-            news = (upgrade.phase.clone(), Instant::now());
-        } else if news.1.elapsed() > QUIET {
-            news.1 = Instant::now();
+        last_seen = Some(upgrade.clone());
+        if last_change.0 != upgrade.phase {
+            last_change = (upgrade.phase.clone(), Instant::now());
+        } else if last_change.1.elapsed() > WAIT_NOTICE_INTERVAL {
+            last_change.1 = Instant::now();
             eprintln!(
                 "still {}: see `pgctl explain` for the reason; the operation continues if you interrupt this command",
-                output::plain(&upgrade.phase)
+                output::escape_control(&upgrade.phase)
             );
         }
-        if upgrade.note != told && !upgrade.note.is_empty() {
+        if upgrade.note != last_note && !upgrade.note.is_empty() {
             eprintln!(
                 "{}: {}",
-                output::plain(&upgrade.phase),
-                output::plain(&upgrade.note)
+                output::escape_control(&upgrade.phase),
+                output::escape_control(&upgrade.note)
             );
-            told.clone_from(&upgrade.note);
+            last_note.clone_from(&upgrade.note);
         }
-        if done.contains(&upgrade.phase.as_str()) {
+        if success_phases.contains(&upgrade.phase.as_str()) {
             if !(upgrade.replace && upgrade.phase == "finished") {
                 session.wait_until_visible().await;
             }
             return Ok(upgrade);
         }
-        if undone.contains(&upgrade.phase.as_str()) && upgrade.order.is_empty() {
+        if reverted_phases.contains(&upgrade.phase.as_str()) && upgrade.order.is_empty() {
             // The reason is recorded shortly after the request is cleared, so wait for it briefly.
-            if upgrade.note.is_empty() && reason_awaited > 0 {
-                reason_awaited -= 1;
-                tokio::time::sleep(LOOK).await;
+            if upgrade.note.is_empty() && reason_polls_left > 0 {
+                reason_polls_left -= 1;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 last = progress(session).await?;
                 continue;
             }
@@ -482,27 +482,27 @@ async fn order(
             return Err(Failure::Refused {
                 id: "not-carried-out".to_owned(),
                 message,
-                next: "Fix the cause, then run the command again. No data was lost.".to_owned(),
+                hint: "Fix the cause, then run the command again. No data was lost.".to_owned(),
             });
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         last = progress(session).await?;
     }
 }
 
 /// Polls until the write downtime is known. It is measured when the target cluster accepts clients, shortly after the
 /// phase changes.
-async fn with_its_pause(session: &Session, end: UpgradeState, looks: u32) -> UpgradeState {
-    let mut end = end;
-    for _ in 0..looks {
-        if end.pause_ms.is_some() {
+async fn wait_for_downtime(session: &Session, state: UpgradeState, max_polls: u32) -> UpgradeState {
+    let mut state = state;
+    for _ in 0..max_polls {
+        if state.pause_ms.is_some() {
             break;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         match status(session).await {
-            Ok(Status { upgrade: Some(now) }) if now.phase == end.phase => end = now,
+            Ok(Status { upgrade: Some(now) }) if now.phase == state.phase => state = now,
             _ => break,
         }
     }
-    end
+    state
 }

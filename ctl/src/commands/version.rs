@@ -1,6 +1,6 @@
 //! `pgctl version`: shows the version of pgctl and, if they are reachable, of the agents.
 
-use super::Frame;
+use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format, text_or_dash};
 use serde::Serialize;
@@ -25,7 +25,7 @@ struct Versions {
 }
 
 pub async fn run(
-    frame: impl Fn() -> Result<Frame, Failure>,
+    ctx: impl Fn() -> Result<CommandContext, Failure>,
     format: Format,
     args: &Args,
 ) -> Result<(), Failure> {
@@ -33,9 +33,9 @@ pub async fn run(
         pgctl: proto::VERSION,
         agents: BTreeMap::new(),
     };
-    let mut missed = None;
+    let mut agent_error = None;
     if !args.client {
-        match frame()?.session.cluster().await {
+        match ctx()?.session.cluster().await {
             Ok(cluster) => {
                 versions.agents = cluster
                     .members
@@ -43,7 +43,7 @@ pub async fn run(
                     .map(|member| (member.name, member.agent_version))
                     .collect();
             }
-            Err(failure) => missed = Some(failure),
+            Err(failure) => agent_error = Some(failure),
         }
     }
     match format {
@@ -55,5 +55,5 @@ pub async fn run(
             }
         }
     }
-    missed.map_or(Ok(()), Err)
+    agent_error.map_or(Ok(()), Err)
 }

@@ -2,12 +2,12 @@
 
 mod get;
 mod holes;
-mod read_ahead;
+mod prefetch_process;
 pub mod status;
 
 use crate::cli::Globals;
 use crate::failure::Failure;
-use crate::repositories::Which;
+use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 use std::path::PathBuf;
 
@@ -33,7 +33,7 @@ enum Verb {
     #[command(after_help = "Examples:\n  pgctl wal holes\n  pgctl wal holes --repository far -o json")]
     Holes {
         #[command(flatten)]
-        which: Which,
+        which: RepositoryArgs,
     },
     /// Fetch a WAL file; used as the restore_command of a restored server
     ///
@@ -54,7 +54,7 @@ enum Verb {
         #[arg(long, hide = true)]
         read_ahead: bool,
         #[command(flatten)]
-        which: Which,
+        which: RepositoryArgs,
     },
 }
 

@@ -1,7 +1,7 @@
 //! Generates `docs/metrics.md` from the agent's source code.
 //!
 //! A scrape would miss the metrics that depend on a node's role or state. The scan instead covers both ways to export a
-//! metric: `Page`, which is private to the core's `health` module, and literal exposition text anywhere in the agent.
+//! metric: `MetricsPage`, which is private to the core's `health` module, and literal exposition text anywhere in the agent.
 
 use super::{check_page, root, sources, wrap};
 use std::collections::BTreeMap;

@@ -49,7 +49,7 @@ pub fn load(
             return Err(Failure::Refused {
                 id: "no-table-data".to_owned(),
                 message: format!("cannot replace {}: the source does not contain its rows", table.describe()),
-                next: "Backups, and dumps from a standby, omit the rows of unlogged tables. To restore only the \
+                hint: "Backups, and dumps from a standby, omit the rows of unlogged tables. To restore only the \
                        definition, drop the table first."
                     .to_owned(),
             });
@@ -73,7 +73,7 @@ pub fn load(
     for entry in added {
         eprintln!(
             "also restoring {}, which the target database lacks",
-            output::plain(&entry.describe())
+            output::escape_control(&entry.describe())
         );
     }
     if clean {
@@ -93,7 +93,7 @@ pub fn load(
     {
         return Err(Failure::Unknown {
             message: "lost the connection to the target database".to_owned(),
-            next: "The tables were restored completely or not at all. Check them before you retry."
+            hint: "The tables were restored completely or not at all. Check them before you retry."
                 .to_owned(),
         });
     }
@@ -102,7 +102,7 @@ pub fn load(
         .map_err(|failure| Failure::Refused {
             id: "local".to_owned(),
             message: format!("could not load the tables: {}", failure.message()),
-            next: "The target database was not changed.".to_owned(),
+            hint: "The target database was not changed.".to_owned(),
         })?;
     report.set_counts(&counts);
     Ok(report)

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::metadata::{BinaryMetadataValue, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
-pub type Told = Result<Progress, Status>;
+pub type ProgressResult = Result<Progress, Status>;
 
 /// A mock agent that responds according to its script.
 #[derive(Default, Clone)]
@@ -30,7 +30,7 @@ pub struct Script {
     pub fence_test: wire::FenceTest,
     /// The messages for each stream, in the order in which streams are opened. A stream without an outcome simulates a
     /// broken connection.
-    pub streams: VecDeque<Vec<Told>>,
+    pub streams: VecDeque<Vec<ProgressResult>>,
     pub events: Vec<Event>,
     /// The request IDs that the agent has received.
     pub requests: Vec<String>,
@@ -46,26 +46,26 @@ impl Agent {
         }
     }
 
-    fn stream(&self, request: String) -> Result<Response<ReceiverStream<Told>>, Status> {
+    fn stream(&self, request: String) -> Result<Response<ReceiverStream<ProgressResult>>, Status> {
         let mut script = self.script.lock().expect("no panic");
         script.requests.push(request);
         if let Some(status) = &script.refusal {
             return Err(status.clone());
         }
         let messages = script.streams.pop_front().unwrap_or_default();
-        let (tell, told) = tokio::sync::mpsc::channel(messages.len().max(1));
+        let (sender, receiver) = tokio::sync::mpsc::channel(messages.len().max(1));
         for message in messages {
-            tell.try_send(message).expect("the channel has capacity");
+            sender.try_send(message).expect("the channel has capacity");
         }
-        Ok(Response::new(ReceiverStream::new(told)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
 
 #[tonic::async_trait]
 impl Control for Agent {
     type EventsStream = ReceiverStream<Result<Event, Status>>;
-    type SwitchoverStream = ReceiverStream<Told>;
-    type FailoverStream = ReceiverStream<Told>;
+    type SwitchoverStream = ReceiverStream<ProgressResult>;
+    type FailoverStream = ReceiverStream<ProgressResult>;
 
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> Result<Response<Cluster>, Status> {
         Ok(Response::new(
@@ -96,16 +96,16 @@ impl Control for Agent {
     ) -> Result<Response<Self::EventsStream>, Status> {
         let from = request.into_inner().from;
         let events = self.script.lock().expect("no panic").events.clone();
-        let (tell, told) = tokio::sync::mpsc::channel(events.len().max(1));
+        let (sender, receiver) = tokio::sync::mpsc::channel(events.len().max(1));
         for event in events.into_iter().filter(|event| event.number >= from) {
-            tell.try_send(Ok(event)).expect("the channel has capacity");
+            sender.try_send(Ok(event)).expect("the channel has capacity");
         }
-        Ok(Response::new(ReceiverStream::new(told)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
     async fn switchover(
         &self,
         request: Request<wire::SwitchoverRequest>,
-    ) -> Result<Response<ReceiverStream<Told>>, Status> {
+    ) -> Result<Response<ReceiverStream<ProgressResult>>, Status> {
         self.stream(request.into_inner().request)
     }
     async fn preview_failover(
@@ -117,7 +117,7 @@ impl Control for Agent {
     async fn failover(
         &self,
         request: Request<wire::FailoverRequest>,
-    ) -> Result<Response<ReceiverStream<Told>>, Status> {
+    ) -> Result<Response<ReceiverStream<ProgressResult>>, Status> {
         self.stream(request.into_inner().request)
     }
     async fn pause(&self, request: Request<wire::PauseRequest>) -> Result<Response<Change>, Status> {
@@ -288,13 +288,13 @@ impl Control for Agent {
 }
 
 /// A running mock agent, which stops on drop.
-pub struct Running {
+pub struct RunningAgent {
     pub agent: Agent,
     pub address: SocketAddr,
     _stop: oneshot::Sender<()>,
 }
 
-pub fn start(agent: Agent) -> Running {
+pub fn start(agent: Agent) -> RunningAgent {
     let (stop, stopped) = oneshot::channel::<()>();
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     listener.set_nonblocking(true).expect("a socket");
@@ -308,51 +308,51 @@ pub fn start(agent: Agent) -> Running {
         runtime.block_on(async {
             let incoming =
                 TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).expect("a socket"));
-            let ended = async {
+            let shutdown = async {
                 let _ = stopped.await;
             };
             let server = tonic::transport::Server::builder().add_service(service);
             server
-                .serve_with_incoming_shutdown(incoming, ended)
+                .serve_with_incoming_shutdown(incoming, shutdown)
                 .await
                 .expect("a server");
         });
     });
-    Running {
+    RunningAgent {
         agent,
         address,
         _stop: stop,
     }
 }
 
-pub fn scripted(script: Script) -> Running {
+pub fn scripted(script: Script) -> RunningAgent {
     start(Agent {
         script: Arc::new(Mutex::new(script)),
     })
 }
 
-pub fn refusal(code: Code, id: &'static str, message: &str, next: &str) -> Status {
+pub fn refusal(code: Code, id: &'static str, message: &str, hint: &str) -> Status {
     let mut status = Status::new(code, message);
     status
         .metadata_mut()
         .insert("pgctl-id", MetadataValue::from_static(id));
     status
         .metadata_mut()
-        .insert_bin("pgctl-next-bin", BinaryMetadataValue::from_bytes(next.as_bytes()));
+        .insert_bin("pgctl-next-bin", BinaryMetadataValue::from_bytes(hint.as_bytes()));
     status
 }
 
 /// Returns a local address with no listener.
-pub fn nobody() -> SocketAddr {
+pub fn unused_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0")
         .and_then(|listener| listener.local_addr())
         .expect("a free port")
 }
 
-pub fn pgctl(endpoints: &[SocketAddr], words: &[&str]) -> Output {
+pub fn pgctl(endpoints: &[SocketAddr], args: &[&str]) -> Output {
     let endpoints: Vec<String> = endpoints.iter().map(SocketAddr::to_string).collect();
     Command::new(env!("CARGO_BIN_EXE_pgctl"))
-        .args(words)
+        .args(args)
         .env_clear()
         .env("PGCTL_ENDPOINT", endpoints.join(","))
         .output()
@@ -442,7 +442,7 @@ pub fn cluster() -> Cluster {
     }
 }
 
-pub fn stage(phase: &str, succeeded: Option<bool>) -> Told {
+pub fn stage(phase: &str, succeeded: Option<bool>) -> ProgressResult {
     let outcome = succeeded.map(|succeeded| Outcome {
         succeeded,
         from: "n1".to_owned(),

@@ -7,27 +7,27 @@ use std::process::{Command, Output};
 /// Two statements: one danger, one warning.
 const SCRIPT: &str = "CREATE INDEX i ON t (a);\nALTER TABLE t DISABLE TRIGGER ALL;\n";
 
-fn folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a directory");
-    std::fs::write(folder.path().join("up.sql"), SCRIPT).expect("written");
-    folder
+fn script_dir() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("up.sql"), SCRIPT).expect("written");
+    dir
 }
 
-fn lint(folder: &Path, words: &[&str]) -> Output {
+fn lint(dir: &Path, args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pgctl"))
         .args(["ddl", "lint"])
-        .args(words)
-        .current_dir(folder)
+        .args(args)
+        .current_dir(dir)
         .output()
         .expect("pgctl runs")
 }
 
 #[test]
-fn sarif_names_rules_places_and_levels() {
-    let folder = folder();
-    let done = lint(folder.path(), &["--format", "sarif", "up.sql"]);
-    assert_eq!(code(&done), 1, "{}", err(&done));
-    let document = json(&done);
+fn sarif_lists_rules_locations_and_levels() {
+    let dir = script_dir();
+    let output = lint(dir.path(), &["--format", "sarif", "up.sql"]);
+    assert_eq!(code(&output), 1, "{}", err(&output));
+    let document = json(&output);
     assert_eq!(document["version"], "2.1.0");
     let run = &document["runs"][0];
     let results = run["results"].as_array().expect("results");
@@ -37,9 +37,9 @@ fn sarif_names_rules_places_and_levels() {
         .find(|result| result["ruleId"] == "H45")
         .expect("H45");
     assert_eq!(danger["level"], "error");
-    let place = &danger["locations"][0]["physicalLocation"];
-    assert_eq!(place["artifactLocation"]["uri"], "up.sql");
-    assert_eq!(place["region"]["startLine"], 1);
+    let location = &danger["locations"][0]["physicalLocation"];
+    assert_eq!(location["artifactLocation"]["uri"], "up.sql");
+    assert_eq!(location["region"]["startLine"], 1);
     for result in results {
         assert!(
             rules.iter().any(|rule| rule["id"] == result["ruleId"]),
@@ -49,41 +49,41 @@ fn sarif_names_rules_places_and_levels() {
 }
 
 #[test]
-fn the_threshold_decides_the_exit_code_and_hides_nothing() {
-    let folder = folder();
-    std::fs::write(folder.path().join("up.sql"), "ALTER TABLE t DISABLE TRIGGER ALL;").expect("written");
+fn threshold_sets_exit_code_without_hiding_findings() {
+    let dir = script_dir();
+    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE t DISABLE TRIGGER ALL;").expect("written");
     for (threshold, expected) in [("danger", 0), ("warning", 1), ("advice", 1)] {
-        let done = lint(folder.path(), &["--threshold", threshold, "up.sql"]);
-        assert_eq!(code(&done), expected, "{threshold}: {}", out(&done));
-        assert!(out(&done).contains("H54"), "{threshold}: {}", out(&done));
+        let output = lint(dir.path(), &["--threshold", threshold, "up.sql"]);
+        assert_eq!(code(&output), expected, "{threshold}: {}", out(&output));
+        assert!(out(&output).contains("H54"), "{threshold}: {}", out(&output));
     }
-    std::fs::write(folder.path().join("up.sql"), "CREATE TABEL x").expect("written");
+    std::fs::write(dir.path().join("up.sql"), "CREATE TABEL x").expect("written");
     assert_eq!(
-        code(&lint(folder.path(), &["up.sql"])),
+        code(&lint(dir.path(), &["up.sql"])),
         2,
         "a parse error has its own exit code"
     );
 }
 
 #[test]
-fn the_configuration_is_found_beside_or_named_and_the_command_line_wins() {
-    let folder = folder();
+fn finds_config_file_and_options_override_it() {
+    let dir = script_dir();
     let config = "pg = 13\nignore = [\"H45\"]\nseverity = { H54 = \"danger\" }\n";
-    std::fs::write(folder.path().join(".pgctl-ddl.toml"), config).expect("written");
-    let beside = lint(folder.path(), &["up.sql"]);
+    std::fs::write(dir.path().join(".pgctl-ddl.toml"), config).expect("written");
+    let with_default_config = lint(dir.path(), &["up.sql"]);
     assert!(
-        !out(&beside).contains("H45") && out(&beside).contains("danger H54"),
+        !out(&with_default_config).contains("H45") && out(&with_default_config).contains("danger H54"),
         "{}",
-        out(&beside)
+        out(&with_default_config)
     );
-    assert_eq!(code(&beside), 1);
-    std::fs::write(folder.path().join("other.toml"), "").expect("written");
-    let named = lint(folder.path(), &["--config", "other.toml", "up.sql"]);
+    assert_eq!(code(&with_default_config), 1);
+    std::fs::write(dir.path().join("other.toml"), "").expect("written");
+    let named = lint(dir.path(), &["--config", "other.toml", "up.sql"]);
     assert!(out(&named).contains("H45"), "{}", out(&named));
     // DETACH CONCURRENTLY requires PostgreSQL 14, so the suggestion depends on the version.
-    std::fs::write(folder.path().join("up.sql"), "ALTER TABLE p DETACH PARTITION c;").expect("written");
-    let by_file = out(&lint(folder.path(), &["up.sql"]));
-    let by_option = out(&lint(folder.path(), &["--pg", "18", "up.sql"]));
+    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE p DETACH PARTITION c;").expect("written");
+    let by_file = out(&lint(dir.path(), &["up.sql"]));
+    let by_option = out(&lint(dir.path(), &["--pg", "18", "up.sql"]));
     assert!(
         !by_file.contains("CONCURRENTLY;") && by_option.contains("CONCURRENTLY;"),
         "{by_file}{by_option}"
@@ -93,26 +93,26 @@ fn the_configuration_is_found_beside_or_named_and_the_command_line_wins() {
         ("ignore = [\"H99\"]", "H99"),
         ("pq = 15", "pq"),
     ] {
-        std::fs::write(folder.path().join("other.toml"), text).expect("written");
-        let done = lint(folder.path(), &["--config", "other.toml", "up.sql"]);
-        assert_eq!(code(&done), 2, "{text}");
-        assert!(err(&done).contains(word), "{}", err(&done));
+        std::fs::write(dir.path().join("other.toml"), text).expect("written");
+        let output = lint(dir.path(), &["--config", "other.toml", "up.sql"]);
+        assert_eq!(code(&output), 2, "{text}");
+        assert!(err(&output).contains(word), "{}", err(&output));
     }
 }
 
 #[test]
-fn with_transaction_each_file_is_one() {
-    let folder = folder();
+fn transaction_option_wraps_each_file() {
+    let dir = script_dir();
     let text = "ALTER TABLE t ADD c int;\nUPDATE t SET c = 1 WHERE a = 2;\n";
-    std::fs::write(folder.path().join("up.sql"), text).expect("written");
-    assert!(!out(&lint(folder.path(), &["up.sql"])).contains("H75"));
-    let whole = lint(folder.path(), &["--transaction", "up.sql"]);
-    assert!(out(&whole).contains("H75"), "{}", out(&whole));
+    std::fs::write(dir.path().join("up.sql"), text).expect("written");
+    assert!(!out(&lint(dir.path(), &["up.sql"])).contains("H75"));
+    let in_transaction = lint(dir.path(), &["--transaction", "up.sql"]);
+    assert!(out(&in_transaction).contains("H75"), "{}", out(&in_transaction));
 }
 
 /// Invalid input is never ignored: every output format reports its location and the reason.
 #[test]
-fn what_is_no_sql_is_said_with_its_place_in_every_form() {
+fn reports_invalid_input_with_location_in_every_format() {
     let words = |count: usize| format!("SELECT {};", vec!["1"; count].join(" + ")).into_bytes();
     let utf16: Vec<u8> = [0xff, 0xfe]
         .into_iter()
@@ -179,40 +179,40 @@ fn what_is_no_sql_is_said_with_its_place_in_every_form() {
             false,
         ),
     ];
-    for (name, bytes, line, why, unread) in cases {
-        let folder = tempfile::tempdir().expect("a directory");
-        std::fs::write(folder.path().join("x.sql"), bytes).expect("written");
-        let done = lint(folder.path(), &["x.sql"]);
-        let said = out(&done);
+    for (name, bytes, line, reason, is_unreadable) in cases {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::write(dir.path().join("x.sql"), bytes).expect("written");
+        let output = lint(dir.path(), &["x.sql"]);
+        let report = out(&output);
         assert_eq!(
-            code(&done),
-            if unread { 2 } else { 0 },
-            "{name}: {said}{}",
-            err(&done)
+            code(&output),
+            if is_unreadable { 2 } else { 0 },
+            "{name}: {report}{}",
+            err(&output)
         );
         assert!(
-            said.contains(&format!("x.sql:{line}: ")) && said.contains(why),
-            "{name}: {said}"
+            report.contains(&format!("x.sql:{line}: ")) && report.contains(reason),
+            "{name}: {report}"
         );
-        let document = json(&lint(folder.path(), &["-o", "json", "x.sql"]));
-        let (list, text) = if unread {
+        let document = json(&lint(dir.path(), &["-o", "json", "x.sql"]));
+        let (list, text) = if is_unreadable {
             ("unreadable", "reason")
         } else {
             ("remarks", "message")
         };
-        let told = document[list]
+        let reported = document[list]
             .as_array()
             .expect("a list")
             .iter()
-            .any(|it| it["line"] == line && it[text].as_str().is_some_and(|text| text.contains(why)));
-        assert!(told, "{name}: {document}");
-        let github = out(&lint(folder.path(), &["--format", "github", "x.sql"]));
+            .any(|it| it["line"] == line && it[text].as_str().is_some_and(|text| text.contains(reason)));
+        assert!(reported, "{name}: {document}");
+        let github = out(&lint(dir.path(), &["--format", "github", "x.sql"]));
         assert!(
             github.contains(&format!("file=x.sql,line={line},")),
             "{name}: {github}"
         );
-        let sarif = json(&lint(folder.path(), &["--format", "sarif", "x.sql"]));
-        let told = sarif["runs"][0]["results"]
+        let sarif = json(&lint(dir.path(), &["--format", "sarif", "x.sql"]));
+        let reported = sarif["runs"][0]["results"]
             .as_array()
             .expect("results")
             .iter()
@@ -220,15 +220,15 @@ fn what_is_no_sql_is_said_with_its_place_in_every_form() {
                 it["locations"][0]["physicalLocation"]["region"]["startLine"] == line
                     && it["message"]["text"]
                         .as_str()
-                        .is_some_and(|text| text.contains(why))
+                        .is_some_and(|text| text.contains(reason))
             });
-        assert!(told, "{name}: {sarif}");
+        assert!(reported, "{name}: {sarif}");
     }
 }
 
 /// The linter does not guess effects that the text does not show.
 #[test]
-fn blocks_and_functions_are_said_to_be_opaque() {
+fn reports_blocks_and_function_calls_as_opaque() {
     for (sql, severity) in [
         (
             "DO $$ BEGIN EXECUTE 'ALTER TABLE t ADD c int'; END $$;",
@@ -244,9 +244,9 @@ fn blocks_and_functions_are_said_to_be_opaque() {
         ("SELECT change_it(id) FROM t;", "advice"),
         ("SELECT count(id) FROM t;", ""),
     ] {
-        let folder = tempfile::tempdir().expect("a directory");
-        std::fs::write(folder.path().join("x.sql"), sql).expect("written");
-        let document = json(&lint(folder.path(), &["-o", "json", "x.sql"]));
+        let dir = tempfile::tempdir().expect("a directory");
+        std::fs::write(dir.path().join("x.sql"), sql).expect("written");
+        let document = json(&lint(dir.path(), &["-o", "json", "x.sql"]));
         let findings = document["statements"][0]["findings"]
             .as_array()
             .expect("findings");
@@ -259,47 +259,47 @@ fn blocks_and_functions_are_said_to_be_opaque() {
 
 /// A file larger than any schema change is rejected before it is loaded into memory.
 #[test]
-fn a_file_that_is_too_large_is_refused_without_being_read_whole() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let file = std::fs::File::create(folder.path().join("x.sql")).expect("made");
+fn rejects_oversized_file_without_reading_it_all() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = std::fs::File::create(dir.path().join("x.sql")).expect("made");
     // The file is sparse, so it uses no disk space, but it would not fit in memory.
     file.set_len(1 << 40).expect("large");
-    let done = lint(folder.path(), &["x.sql"]);
-    assert_eq!(code(&done), 2);
+    let output = lint(dir.path(), &["x.sql"]);
+    assert_eq!(code(&output), 2);
     assert!(
-        out(&done).contains("x.sql:1: ") && out(&done).contains("pg_dump"),
+        out(&output).contains("x.sql:1: ") && out(&output).contains("pg_dump"),
         "{}",
-        out(&done)
+        out(&output)
     );
 }
 
 #[test]
-fn a_schema_that_is_none_is_refused() {
-    let folder = folder();
-    std::fs::write(folder.path().join("s.sql"), "SELECT 1;\nthis is no schema").expect("written");
-    let done = lint(folder.path(), &["--schema", "s.sql", "up.sql"]);
-    assert_eq!(code(&done), 2, "{}", out(&done));
+fn rejects_invalid_schema_file() {
+    let dir = script_dir();
+    std::fs::write(dir.path().join("s.sql"), "SELECT 1;\nthis is no schema").expect("written");
+    let output = lint(dir.path(), &["--schema", "s.sql", "up.sql"]);
+    assert_eq!(code(&output), 2, "{}", out(&output));
     assert!(
-        err(&done).contains("s.sql:2: ") && err(&done).contains("pg_dump"),
+        err(&output).contains("s.sql:2: ") && err(&output).contains("pg_dump"),
         "{}",
-        err(&done)
+        err(&output)
     );
     std::fs::write(
-        folder.path().join("s.sql"),
+        dir.path().join("s.sql"),
         "CREATE TABLE t (a int);\nCREATE TABEL u;",
     )
     .expect("written");
-    let done = lint(folder.path(), &["--schema", "s.sql", "up.sql"]);
-    assert_eq!(code(&done), 1, "{}", out(&done));
-    assert!(err(&done).contains("s.sql:2: "), "{}", err(&done));
+    let output = lint(dir.path(), &["--schema", "s.sql", "up.sql"]);
+    assert_eq!(code(&output), 1, "{}", out(&output));
+    assert!(err(&output).contains("s.sql:2: "), "{}", err(&output));
 }
 
 /// The linter reads the same files, in the same order, as `apply` would run.
 #[test]
-fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
-    let folder = tempfile::tempdir().expect("a directory");
+fn reads_directory_in_migration_order_without_down_migrations() {
+    let dir = tempfile::tempdir().expect("a directory");
     let write = |name: &str, text: &str| {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
         std::fs::write(path, text).expect("written");
     };
@@ -311,8 +311,8 @@ fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
         "-- migrate:up\nSELECT 1;\n-- migrate:down\nDROP TABLE old;",
     );
     write("m/V11/down.sql", "DROP TABLE old;");
-    let document = json(&lint(folder.path(), &["-o", "json", "m"]));
-    let told = |list: &str| -> Vec<(String, u64)> {
+    let document = json(&lint(dir.path(), &["-o", "json", "m"]));
+    let reported = |list: &str| -> Vec<(String, u64)> {
         let list = document[list].as_array().expect("a list").iter();
         list.map(|it| {
             let file = it["file"].as_str().expect("a file").to_owned();
@@ -322,7 +322,7 @@ fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
     };
     let at = |file: &str, line| (file.to_owned(), line);
     assert_eq!(
-        told("statements"),
+        reported("statements"),
         [
             at("m/V2__table.sql", 1),
             at("m/V10__index.sql", 1),
@@ -331,7 +331,7 @@ fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
         "{document}"
     );
     assert_eq!(
-        told("remarks"),
+        reported("remarks"),
         [
             at("m/V11/up.sql", 3),
             at("m/U2__table.sql", 1),
@@ -345,31 +345,31 @@ fn a_directory_is_read_as_tools_of_migration_run_it_without_the_way_back() {
         Some(1)
     );
     // A down migration is skipped when listed with other files, as by `*.sql`, and read when given alone.
-    let all = out(&lint(folder.path(), &["m/V11/down.sql", "m/V11/up.sql"]));
+    let all = out(&lint(dir.path(), &["m/V11/down.sql", "m/V11/up.sql"]));
     assert!(
         !all.contains("DROP TABLE") && all.contains("m/V11/down.sql:1: note: skipped"),
         "{all}"
     );
-    let alone = out(&lint(folder.path(), &["m/V11/down.sql"]));
-    assert!(alone.contains("H63"), "{alone}");
+    let down_only = out(&lint(dir.path(), &["m/V11/down.sql"]));
+    assert!(down_only.contains("H63"), "{down_only}");
 }
 
 #[test]
-fn a_fix_leaves_the_way_back_in_its_file() {
-    let folder = tempfile::tempdir().expect("a directory");
+fn fix_preserves_down_section() {
+    let dir = tempfile::tempdir().expect("a directory");
     let script =
         "-- +goose NO TRANSACTION\n-- +goose Up\nCREATE INDEX i ON t (a);\n-- +goose Down\nDROP INDEX i;\n";
-    std::fs::write(folder.path().join("x.sql"), script).expect("written");
-    lint(folder.path(), &["--fix", "x.sql"]);
-    let fixed = std::fs::read_to_string(folder.path().join("x.sql")).expect("read");
+    std::fs::write(dir.path().join("x.sql"), script).expect("written");
+    lint(dir.path(), &["--fix", "x.sql"]);
+    let fixed = std::fs::read_to_string(dir.path().join("x.sql")).expect("read");
     assert_eq!(fixed, script.replace("CREATE INDEX", "CREATE INDEX CONCURRENTLY"));
 }
 
 #[test]
-fn a_folder_is_read_in_the_order_of_its_tool() {
-    let folder = tempfile::tempdir().expect("a directory");
+fn reads_diesel_and_sqitch_directories_in_order() {
+    let dir = tempfile::tempdir().expect("a directory");
     let write = |path: &str, text: &str| {
-        let path = folder.path().join(path);
+        let path = dir.path().join(path);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
         std::fs::write(path, text).expect("written");
     };
@@ -384,17 +384,17 @@ fn a_folder_is_read_in_the_order_of_its_tool() {
     write("sql/deploy/first.sql", index);
     write("sql/verify/first.sql", "SELECT nothing;");
     for directory in ["diesel", "sql", "sql/deploy", "."] {
-        let done = lint(folder.path(), &["-o", "json", directory]);
+        let output = lint(dir.path(), &["-o", "json", directory]);
         // In the wrong order, the index would be on an unknown table, which is a danger.
-        assert_eq!(code(&done), 0, "{directory}: {}", out(&done));
-        let said = json(&done).to_string();
+        assert_eq!(code(&output), 0, "{directory}: {}", out(&output));
+        let report = json(&output).to_string();
         assert!(
-            said.contains("H45"),
-            "{directory}: the table may be in use by now\n{said}"
+            report.contains("H45"),
+            "{directory}: the table may be in use by now\n{report}"
         );
     }
     let since = ["--since", "2017-08-31-230457_index", "diesel"];
-    assert_eq!(code(&lint(folder.path(), &since)), 1, "the table is in use");
+    assert_eq!(code(&lint(dir.path(), &since)), 1, "the table is in use");
 }
 
 #[test]
@@ -406,7 +406,7 @@ fn fix_uses_new_syntax_only_for_a_known_target_version() {
         ("", &["--pg", "18"], true),
         ("pg = 18", &["--pg", "17"], false),
     ] {
-        let directory = folder();
+        let directory = script_dir();
         let script = directory.path().join("up.sql");
         std::fs::write(&script, "ALTER TABLE t ALTER c SET NOT NULL;").expect("written");
         std::fs::write(directory.path().join(".pgctl-ddl.toml"), config).expect("written");

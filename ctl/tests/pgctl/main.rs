@@ -13,7 +13,7 @@ use std::process::Command;
 use tonic::Code;
 
 #[test]
-fn list_is_a_table_for_people_and_json_for_programs() {
+fn list_prints_table_or_json() {
     let running = scripted(Script {
         cluster: cluster(),
         ..Script::default()
@@ -37,7 +37,7 @@ fn list_is_a_table_for_people_and_json_for_programs() {
 }
 
 #[test]
-fn every_reading_command_works_in_both_forms() {
+fn read_commands_support_table_and_json() {
     let event = |number| Event {
         number,
         at_unix_ms: 1,
@@ -50,7 +50,7 @@ fn every_reading_command_works_in_both_forms() {
         ..Script::default()
     };
     let running = scripted(script);
-    for (words, expected) in [
+    for (args, expected) in [
         (vec!["topology"], "└─ n2"),
         (vec!["status"], "2 of 2 reporting"),
         (vec!["status"], "guard on, kernel lease on, watchdog off"),
@@ -73,12 +73,12 @@ fn every_reading_command_works_in_both_forms() {
         ),
         (vec!["version"], "n1"),
     ] {
-        let table = pgctl(&[running.address], &words);
-        assert_eq!(code(&table), 0, "{words:?}: {}", err(&table));
-        assert!(out(&table).contains(expected), "{words:?}: {}", out(&table));
-        let document = pgctl(&[running.address], &[words.as_slice(), &["-o", "json"]].concat());
-        assert_eq!(code(&document), 0, "{words:?}: {}", err(&document));
-        for line in if words[0] == "events" {
+        let table = pgctl(&[running.address], &args);
+        assert_eq!(code(&table), 0, "{args:?}: {}", err(&table));
+        assert!(out(&table).contains(expected), "{args:?}: {}", out(&table));
+        let document = pgctl(&[running.address], &[args.as_slice(), &["-o", "json"]].concat());
+        assert_eq!(code(&document), 0, "{args:?}: {}", err(&document));
+        for line in if args[0] == "events" {
             out(&document)
         } else {
             json(&document).to_string()
@@ -86,14 +86,14 @@ fn every_reading_command_works_in_both_forms() {
         .lines()
         {
             serde_json::from_str::<serde_json::Value>(line)
-                .unwrap_or_else(|error| panic!("{words:?}: {error}: {line}"));
+                .unwrap_or_else(|error| panic!("{args:?}: {error}: {line}"));
         }
     }
     assert!(!out(&pgctl(&[running.address], &["events", "--last", "2"])).contains("event 1"));
 }
 
 #[test]
-fn a_cluster_that_takes_no_writes_fails_the_check() {
+fn status_check_fails_if_cluster_is_not_writable() {
     let running = scripted(Script {
         cluster: Cluster {
             writable: false,
@@ -106,7 +106,7 @@ fn a_cluster_that_takes_no_writes_fails_the_check() {
 }
 
 #[test]
-fn a_switchover_tells_of_its_stages_on_stderr_and_of_its_end_on_stdout() {
+fn switchover_prints_stages_to_stderr_and_result_to_stdout() {
     let streams = VecDeque::from([vec![
         stage("preparing", None),
         stage("stopping", None),
@@ -128,7 +128,7 @@ fn a_switchover_tells_of_its_stages_on_stderr_and_of_its_end_on_stdout() {
 }
 
 #[test]
-fn a_switchover_that_was_aborted_ends_with_one() {
+fn aborted_switchover_exits_with_1() {
     let streams = VecDeque::from([vec![stage("preparing", None), stage("failed", Some(false))]]);
     let running = scripted(Script {
         cluster: cluster(),
@@ -141,25 +141,25 @@ fn a_switchover_that_was_aborted_ends_with_one() {
 }
 
 #[test]
-fn a_switchover_whose_agent_goes_away_is_told_to_its_end_by_another_under_the_same_id() {
-    let breaks = scripted(Script {
+fn switchover_continues_on_another_agent_with_same_request_id() {
+    let failing = scripted(Script {
         cluster: cluster(),
         streams: VecDeque::from([vec![stage("preparing", None)]]),
         ..Script::default()
     });
-    let ends = scripted(Script {
+    let finishing = scripted(Script {
         cluster: cluster(),
         streams: VecDeque::from([vec![stage("done", Some(true))]]),
         ..Script::default()
     });
-    let output = pgctl(&[breaks.address, ends.address], &["switchover", "--yes"]);
+    let output = pgctl(&[failing.address, finishing.address], &["switchover", "--yes"]);
     assert_eq!(code(&output), 0, "{}", err(&output));
-    let requests = |running: &Running| running.agent.script.lock().expect("no panic").requests.clone();
-    assert_eq!(requests(&breaks), requests(&ends));
+    let requests = |running: &RunningAgent| running.agent.script.lock().expect("no panic").requests.clone();
+    assert_eq!(requests(&failing), requests(&finishing));
 }
 
 #[test]
-fn nothing_is_switched_over_without_a_yes() {
+fn switchover_requires_confirmation() {
     let running = scripted(Script {
         cluster: cluster(),
         ..Script::default()
@@ -171,7 +171,7 @@ fn nothing_is_switched_over_without_a_yes() {
 }
 
 #[test]
-fn a_failover_says_what_is_at_risk_and_wants_that_accepted() {
+fn failover_shows_risk_and_requires_accepting_data_loss() {
     let risk = FailoverRisk {
         to: "n2".to_owned(),
         bytes_at_risk: Some(4096),
@@ -207,12 +207,12 @@ fn a_failover_says_what_is_at_risk_and_wants_that_accepted() {
 }
 
 #[test]
-fn writing_commands_say_what_they_did() {
+fn write_commands_report_their_result() {
     let running = scripted(Script {
         cluster: cluster(),
         ..Script::default()
     });
-    for (words, expected) in [
+    for (args, expected) in [
         (vec!["pause", "--reason", "work"], "paused"),
         (vec!["resume"], "resumed"),
         (vec!["config", "set", "sync_standbys=2"], "version 8"),
@@ -230,16 +230,16 @@ fn writing_commands_say_what_they_did() {
         (vec!["fence", "confirm", "n1", "--yes"], "n1 is off"),
         (vec!["unfence", "n2"], "n2 is unfenced"),
     ] {
-        let output = pgctl(&[running.address], &words);
-        assert_eq!(code(&output), 0, "{words:?}: {}", err(&output));
-        assert!(out(&output).contains(expected), "{words:?}: {}", out(&output));
-        let document = pgctl(&[running.address], &[words.as_slice(), &["-o", "json"]].concat());
+        let output = pgctl(&[running.address], &args);
+        assert_eq!(code(&output), 0, "{args:?}: {}", err(&output));
+        assert!(out(&output).contains(expected), "{args:?}: {}", out(&output));
+        let document = pgctl(&[running.address], &[args.as_slice(), &["-o", "json"]].concat());
         assert!(json(&document).is_object());
     }
 }
 
 #[test]
-fn a_refusal_ends_with_one_and_says_what_to_do() {
+fn rejection_exits_with_1_and_prints_hint() {
     let status = refusal(
         Code::FailedPrecondition,
         "holder-stays",
@@ -259,7 +259,7 @@ fn a_refusal_ends_with_one_and_says_what_to_do() {
 }
 
 #[test]
-fn an_unknown_outcome_ends_with_three() {
+fn unknown_outcome_exits_with_3() {
     let status = refusal(
         Code::Unknown,
         "outcome-unknown",
@@ -274,7 +274,7 @@ fn an_unknown_outcome_ends_with_three() {
 }
 
 #[test]
-fn agents_are_tried_in_turn_past_the_dead_and_the_cut_off() {
+fn skips_unreachable_and_partitioned_agents() {
     let status = refusal(
         Code::Unavailable,
         "no-raft-leader",
@@ -285,20 +285,20 @@ fn agents_are_tried_in_turn_past_the_dead_and_the_cut_off() {
         refusal: Some(status),
         ..Script::default()
     });
-    let well = scripted(Script {
+    let healthy = scripted(Script {
         cluster: cluster(),
         ..Script::default()
     });
-    let output = pgctl(&[nobody(), cut_off.address, well.address], &["pause"]);
+    let output = pgctl(&[unused_address(), cut_off.address, healthy.address], &["pause"]);
     assert_eq!(code(&output), 0, "{}", err(&output));
-    let output = pgctl(&[nobody(), cut_off.address], &["pause"]);
+    let output = pgctl(&[unused_address(), cut_off.address], &["pause"]);
     assert_eq!(code(&output), 1);
     assert!(err(&output).contains("no Raft leader"), "{}", err(&output));
 }
 
 #[test]
-fn nobody_to_ask_ends_with_four_and_names_whom_was_tried() {
-    let (first, second) = (nobody(), nobody());
+fn unreachable_agents_exit_with_4_and_are_listed() {
+    let (first, second) = (unused_address(), unused_address());
     let output = pgctl(&[first, second], &["list"]);
     assert_eq!(code(&output), 4);
     assert!(
@@ -310,7 +310,7 @@ fn nobody_to_ask_ends_with_four_and_names_whom_was_tried() {
 }
 
 #[test]
-fn an_agent_that_takes_the_request_and_hangs_leaves_the_outcome_unknown() {
+fn hanging_agent_makes_write_outcome_unknown() {
     // The kernel accepts connections on this socket, but nothing ever responds.
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("bound");
@@ -321,8 +321,8 @@ fn an_agent_that_takes_the_request_and_hangs_leaves_the_outcome_unknown() {
 }
 
 #[test]
-fn a_wrong_command_line_ends_with_two() {
-    for words in [
+fn invalid_command_line_exits_with_2() {
+    for args in [
         vec!["lst"],
         vec!["failover"],
         vec!["list", "-o", "xml"],
@@ -332,15 +332,15 @@ fn a_wrong_command_line_ends_with_two() {
         vec!["start"],
         vec!["-D", "/data", "stop"],
     ] {
-        let output = pgctl(&[nobody()], &words);
-        assert_eq!(code(&output), 2, "{words:?}: {}", err(&output));
+        let output = pgctl(&[unused_address()], &args);
+        assert_eq!(code(&output), 2, "{args:?}: {}", err(&output));
     }
-    assert!(err(&pgctl(&[nobody()], &["restart", "-m", "fast"])).contains("pg_ctl restart -m fast"));
+    assert!(err(&pgctl(&[unused_address()], &["restart", "-m", "fast"])).contains("pg_ctl restart -m fast"));
 }
 
 #[test]
-fn what_needs_no_agent_asks_none() {
-    let check = pgctl(&[nobody()], &["config", "check", "--profile", "lan-fast"]);
+fn offline_commands_need_no_agent() {
+    let check = pgctl(&[unused_address()], &["config", "check", "--profile", "lan-fast"]);
     assert_eq!(code(&check), 0, "{}", err(&check));
     assert!(
         out(&check).starts_with("passed") && !out(&check).contains("FAILED"),
@@ -348,7 +348,7 @@ fn what_needs_no_agent_asks_none() {
         out(&check)
     );
     let broken = pgctl(
-        &[nobody()],
+        &[unused_address()],
         &[
             "config",
             "check",
@@ -359,8 +359,8 @@ fn what_needs_no_agent_asks_none() {
     );
     assert_eq!(code(&broken), 1);
     assert!(out(&broken).contains("FAILED"), "{}", out(&broken));
-    assert!(out(&pgctl(&[nobody()], &["completions", "bash"])).contains("_pgctl"));
-    assert_eq!(code(&pgctl(&[nobody()], &["version", "--client"])), 0);
+    assert!(out(&pgctl(&[unused_address()], &["completions", "bash"])).contains("_pgctl"));
+    assert_eq!(code(&pgctl(&[unused_address()], &["version", "--client"])), 0);
 }
 
 #[test]
@@ -387,7 +387,7 @@ fn every_command_has_help_with_examples() {
         "version",
     ];
     for command in commands {
-        let output = pgctl(&[nobody()], &[command, "--help"]);
+        let output = pgctl(&[unused_address()], &[command, "--help"]);
         assert!(out(&output).contains("Examples:"), "{command}: {}", out(&output));
     }
     for (command, verb) in [
@@ -403,7 +403,7 @@ fn every_command_has_help_with_examples() {
         ("wal", "holes"),
         ("wal", "get"),
     ] {
-        let output = pgctl(&[nobody()], &[command, verb, "--help"]);
+        let output = pgctl(&[unused_address()], &[command, verb, "--help"]);
         assert!(
             out(&output).contains("Examples:"),
             "{command} {verb}: {}",
@@ -413,7 +413,7 @@ fn every_command_has_help_with_examples() {
 }
 
 #[test]
-fn a_context_is_written_shown_and_used() {
+fn context_is_saved_shown_and_used() {
     let running = scripted(Script {
         cluster: cluster(),
         ..Script::default()
@@ -423,17 +423,17 @@ fn a_context_is_written_shown_and_used() {
         std::process::id(),
         running.address.port()
     ));
-    let pgctl = |words: &[&str]| {
+    let pgctl = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pgctl"));
         command
-            .args(words)
+            .args(args)
             .env_clear()
             .env("XDG_CONFIG_HOME", &dir)
             .output()
             .expect("the program runs")
     };
     assert_eq!(code(&pgctl(&["context", "show"])), 1);
-    let dead = nobody().to_string();
+    let dead = unused_address().to_string();
     let set = pgctl(&["context", "set", &dead, &running.address.to_string()]);
     assert_eq!(code(&set), 0, "{}", err(&set));
     assert!(out(&pgctl(&["context", "show"])).contains(&dead));
@@ -445,8 +445,8 @@ fn a_context_is_written_shown_and_used() {
 }
 
 #[test]
-fn a_fence_device_is_tried_from_every_agent() {
-    let said = |by: &str, power: &str, error: &str| proto::control::FenceTestResult {
+fn fence_test_reports_result_of_every_agent() {
+    let test_result = |by: &str, power: &str, error: &str| proto::control::FenceTestResult {
         by: by.to_owned(),
         power: power.to_owned(),
         device: "fence_ipmilan".to_owned(),
@@ -457,7 +457,7 @@ fn a_fence_device_is_tried_from_every_agent() {
         cluster: cluster(),
         fence_test: proto::control::FenceTest {
             node: "n2".to_owned(),
-            results: vec![said("n1", "on", ""), said("n3", "", "no route to 10.0.9.2")],
+            results: vec![test_result("n1", "on", ""), test_result("n3", "", "no route to 10.0.9.2")],
             turned_off: None,
         },
         ..Script::default()
@@ -468,8 +468,8 @@ fn a_fence_device_is_tried_from_every_agent() {
     assert!(err(&table).contains("n3 could not query"), "{}", err(&table));
     let document = json(&pgctl(&[running.address], &["fence", "test", "n2", "-o", "json"]));
     assert_eq!(document["results"][0]["power"], "on");
-    let unasked = pgctl(&[running.address], &["fence", "test", "n2", "--off"]);
-    assert_eq!(code(&unasked), 2, "nothing is turned off without a yes");
-    let nobody = pgctl(&[running.address], &["fence"]);
-    assert_eq!(code(&nobody), 2);
+    let unconfirmed = pgctl(&[running.address], &["fence", "test", "n2", "--off"]);
+    assert_eq!(code(&unconfirmed), 2, "nothing is turned off without a yes");
+    let without_node = pgctl(&[running.address], &["fence"]);
+    assert_eq!(code(&without_node), 2);
 }

@@ -1,7 +1,7 @@
 //! Commands that change a repository, run on a node of its owner, on another cluster's node, and on a host without one.
 
 use crate::agent::*;
-use repository::{Dump, DumpWriter, Line, Owner, Repository, RepositoryConfig};
+use repository::{Dump, DumpWriter, IncarnationKey, Owner, Repository, RepositoryConfig};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,13 +26,13 @@ impl Site {
             runtime.block_on(async {
                 let shared = Repository::open_to_write(&config, None).await.expect("opens");
                 for (cluster, incarnation, id) in clusters {
-                    let line = Line::of_parts(cluster, incarnation);
+                    let line = IncarnationKey::from_parts(cluster, incarnation);
                     let owner = Owner {
                         cluster_id: (*id).to_owned(),
                         at_ms: 1,
                     };
                     let owned = [shared.owned_by(&line, &owner).await.expect("claims")];
-                    let writer = DumpWriter::begin(&owned, &line, Dump::begun("d", &line)).await;
+                    let writer = DumpWriter::begin(&owned, &line, Dump::new("d", &line)).await;
                     let mut writer = writer.expect("begins");
                     writer.write(b"rows").await.expect("is written");
                     writer.finish(1).await.expect("ends");
@@ -94,7 +94,7 @@ fn run_on(node: &Path, file: &Path, words: &str) -> Output {
         .args(["-o", "json", "--config"])
         .arg(file)
         .env_clear()
-        .env("PGCTL_ENDPOINT", nobody().to_string())
+        .env("PGCTL_ENDPOINT", unused_address().to_string())
         .env("PGCTL_NODE_CONFIG", node)
         .output()
         .expect("the program runs")

@@ -1,7 +1,7 @@
 //! Tests the repository commands without an agent.
 
 use crate::agent::*;
-use repository::{Dump, DumpWriter, Line, Repository, RepositoryConfig};
+use repository::{Dump, DumpWriter, IncarnationKey, Repository, RepositoryConfig};
 use std::fs;
 use std::path::Path;
 use std::process::Output;
@@ -10,21 +10,21 @@ const DUMP: &str = "by-hand-shop-0";
 const ROWS: &[u8] = b"a database and its rows";
 
 /// Writes the same dump to two repositories.
-fn dumped(places: [&Path; 2]) {
+fn write_dump(paths: [&Path; 2]) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let mut repositories = Vec::new();
-        for (name, place) in ["near", "far"].into_iter().zip(places) {
-            fs::create_dir(place).expect("a directory");
-            let config = RepositoryConfig::directory(name, place);
+        for (name, path) in ["near", "far"].into_iter().zip(paths) {
+            fs::create_dir(path).expect("a directory");
+            let config = RepositoryConfig::directory(name, path);
             repositories.push(Repository::open_to_write(&config, None).await.expect("opens"));
         }
-        let line = Line::of_parts("demo", "7");
-        let of = Dump {
+        let incarnation = IncarnationKey::from_parts("demo", "7");
+        let dump = Dump {
             database: "shop".to_owned(),
-            ..Dump::begun(DUMP, &line)
+            ..Dump::new(DUMP, &incarnation)
         };
-        let mut writer = DumpWriter::begin(&repositories, &line, of).await.expect("begins");
+        let mut writer = DumpWriter::begin(&repositories, &incarnation, dump).await.expect("begins");
         writer.write(ROWS).await.expect("is written");
         writer.finish(1).await.expect("ends");
     });
@@ -32,11 +32,11 @@ fn dumped(places: [&Path; 2]) {
 
 /// Follows the procedure in `docs/backup.md`.
 #[test]
-fn an_emptied_repository_is_begun_anew_and_filled_from_another_one() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let place = |name: &str| folder.path().join(name);
-    let (near, far, file) = (place("near"), place("far"), place("node.toml"));
-    dumped([&near, &far]);
+fn emptied_repository_is_reinitialized_and_refilled() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path_of = |name: &str| dir.path().join(name);
+    let (near, far, file) = (path_of("near"), path_of("far"), path_of("node.toml"));
+    write_dump([&near, &far]);
     let entries = format!(
         "[cluster]\nname = \"demo\"\n[[archive.repositories]]\nname = \"near\"\npath = {near:?}\n\
          [[archive.repositories]]\nname = \"far\"\npath = {far:?}\n"
@@ -45,9 +45,9 @@ fn an_emptied_repository_is_begun_anew_and_filled_from_another_one() {
     let file = file.display().to_string();
     let run = |words: &str, more: &[&str]| -> Output {
         let words: Vec<&str> = words.split(' ').chain(["--config", &file]).collect();
-        pgctl(&[nobody()], &[words.as_slice(), more].concat())
+        pgctl(&[unused_address()], &[words.as_slice(), more].concat())
     };
-    let well = |words: &str, more: &[&str]| {
+    let run_ok = |words: &str, more: &[&str]| {
         let output = run(words, more);
         assert_eq!(code(&output), 0, "{words}: {}", err(&output));
         output
@@ -59,27 +59,27 @@ fn an_emptied_repository_is_begun_anew_and_filled_from_another_one() {
     let early = run(copy, &[]);
     assert_eq!(code(&early), 1);
     assert!(err(&early).contains("pgctl repo adopt"), "{}", err(&early));
-    let unasked = run("repo adopt --repository near --lost", &[]);
+    let unconfirmed = run("repo adopt --repository near --lost", &[]);
     assert_eq!(
-        code(&unasked),
+        code(&unconfirmed),
         2,
         "an empty mount point looks the same: {}",
-        err(&unasked)
+        err(&unconfirmed)
     );
-    assert!(err(&unasked).contains("mounted"), "{}", err(&unasked));
+    assert!(err(&unconfirmed).contains("mounted"), "{}", err(&unconfirmed));
     assert_eq!(code(&run("repo adopt --lost --yes", &[])), 2, "which one?");
 
-    well("repo adopt --repository near --lost --yes", &[]);
-    let copied = json(&well(copy, &["-o", "json"]));
+    run_ok("repo adopt --repository near --lost --yes", &[]);
+    let copied = json(&run_ok(copy, &["-o", "json"]));
     assert_eq!(copied[0]["dumps"][0], DUMP);
-    well("backup verify --repository near", &[]);
-    let again = json(&well(copy, &["-o", "json"]));
+    run_ok("backup verify --repository near", &[]);
+    let again = json(&run_ok(copy, &["-o", "json"]));
     assert_eq!(again[0]["objects"], 0, "what is there is not copied again");
-    let restored = place("shop.dump");
+    let restored = path_of("shop.dump");
     let words = format!(
         "dump restore {DUMP} --repository near -o json --file {}",
         restored.display()
     );
-    assert_eq!(json(&well(&words, &[]))["bytes"], ROWS.len());
+    assert_eq!(json(&run_ok(&words, &[]))["bytes"], ROWS.len());
     assert_eq!(fs::read(&restored).expect("is there"), ROWS);
 }

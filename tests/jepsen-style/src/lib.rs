@@ -16,4 +16,4 @@ pub mod run;
 pub mod workload;
 
 /// The environment variable that is set once the process runs in a private mount namespace.
-pub const OWN_MOUNTS: &str = "PGCTL_JEPSEN_OWN_MOUNTS";
+pub const PRIVATE_MOUNTS_ENV: &str = "PGCTL_JEPSEN_OWN_MOUNTS";

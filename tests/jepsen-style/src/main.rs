@@ -15,8 +15,8 @@ fn main() -> ExitCode {
         list();
         return ExitCode::SUCCESS;
     }
-    let done = in_own_mounts().and_then(|()| judged(&options));
-    match done {
+    let result = enter_private_mount_namespace().and_then(|()| run_and_report(&options));
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(why) => {
@@ -28,23 +28,23 @@ fn main() -> ExitCode {
 
 /// Re-executes this program in a private mount namespace, unless it is already in one or is not root. Its mounts then
 /// disappear when it exits, even after a crash.
-fn in_own_mounts() -> Result<()> {
-    if std::env::var_os(jepsen::OWN_MOUNTS).is_some() || !nix::unistd::Uid::effective().is_root() {
+fn enter_private_mount_namespace() -> Result<()> {
+    if std::env::var_os(jepsen::PRIVATE_MOUNTS_ENV).is_some() || !nix::unistd::Uid::effective().is_root() {
         return Ok(());
     }
-    let own = std::env::current_exe().context("cannot tell where this program is")?;
-    let failed = Command::new("unshare")
+    let current_exe = std::env::current_exe().context("cannot tell where this program is")?;
+    let exec_error = Command::new("unshare")
         .args(["--mount", "--propagation", "private", "--"])
-        .arg(own)
+        .arg(current_exe)
         .args(std::env::args_os().skip(1))
-        .env(jepsen::OWN_MOUNTS, "1")
+        .env(jepsen::PRIVATE_MOUNTS_ENV, "1")
         .exec();
-    eprintln!("jepsen: no mount namespace of its own, so no full disks: {failed}");
+    eprintln!("jepsen: no mount namespace of its own, so no full disks: {exec_error}");
     Ok(())
 }
 
 #[tokio::main]
-async fn judged(options: &Options) -> Result<bool> {
+async fn run_and_report(options: &Options) -> Result<bool> {
     let summary = tokio::select! {
         summary = Box::pin(run::run(options)) => summary?,
         why = lab::interrupted() => return Err(why),

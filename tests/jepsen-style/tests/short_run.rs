@@ -12,7 +12,7 @@ const TIME: &str = "120";
 /// Runs the program, which must find no violation. Returns the summary and the output.
 fn run(name: &str, arguments: &[&str]) -> Result<(Value, String)> {
     let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    let mut command = children::command(env!("CARGO_BIN_EXE_jepsen"), Lifetime::WithUs);
+    let mut command = children::command(env!("CARGO_BIN_EXE_jepsen"), Lifetime::DiesWithParent);
     command
         .args([
             "--seed",
@@ -30,26 +30,26 @@ fn run(name: &str, arguments: &[&str]) -> Result<(Value, String)> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let done = children::spawn(command)?.wait_with_output()?;
-    let said = format!(
+    let output = children::spawn(command)?.wait_with_output()?;
+    let log = format!(
         "{}\n{}",
-        String::from_utf8_lossy(&done.stderr),
-        String::from_utf8_lossy(&done.stdout)
+        String::from_utf8_lossy(&output.stderr),
+        String::from_utf8_lossy(&output.stdout)
     );
-    ensure!(done.status.success(), "{}\n{said}", done.status);
+    ensure!(output.status.success(), "{}\n{log}", output.status);
     let summary = std::fs::read_to_string(out.join("summary.json")).context("a summary")?;
     let summary: Value = serde_json::from_str(&summary).context("JSON")?;
-    ensure!(summary["held"] == true && summary["lost"] == 0, "{said}");
-    Ok((summary, said))
+    ensure!(summary["held"] == true && summary["lost"] == 0, "{log}");
+    Ok((summary, log))
 }
 
 /// Uses a fixed seed, so that a failure can be reproduced. `make jepsen` explores new schedules.
 #[test]
 fn a_short_run_holds() -> Result<()> {
-    let (summary, said) = run("jepsen", &["--nemeses", "all", "--time", TIME])?;
+    let (summary, log) = run("jepsen", &["--nemeses", "all", "--time", TIME])?;
     let faults = summary["faults"].as_array().context("a list of faults")?;
-    let made = faults.iter().filter(|fault| fault["note"].is_null());
-    ensure!(made.count() >= 10, "too few faults were injected:\n{said}");
+    let injected = faults.iter().filter(|fault| fault["note"].is_null());
+    ensure!(injected.count() >= 10, "too few faults were injected:\n{log}");
     for workload in [
         "set",
         "register",
@@ -59,24 +59,24 @@ fn a_short_run_holds() -> Result<()> {
         "procedure",
     ] {
         let acked = summary["acked_of"][workload].as_u64().unwrap_or(0);
-        ensure!(acked >= 500, "{workload}: {acked}\n{said}");
+        ensure!(acked >= 500, "{workload}: {acked}\n{log}");
     }
     for (fault, reason) in summary["skipped"].as_object().context("the skipped faults")? {
         lab::skip(&format!("fault-{fault}"), reason);
     }
-    eprintln!("{said}");
+    eprintln!("{log}");
     Ok(())
 }
 
 #[test]
 fn a_short_run_with_an_operator_holds() -> Result<()> {
     let arguments = ["--operator", "all,no-upgrade", "--pace", "200", "--time", "60"];
-    let (summary, said) = run("jepsen-operator", &arguments)?;
+    let (summary, log) = run("jepsen-operator", &arguments)?;
     let findings = summary["findings"].as_array().context("a list of findings")?;
     for checker in ["operator", "proxies", "subscriber", "standby cluster", "restore"] {
         let ran = |finding: &Value| finding["checker"] == checker && finding["looked_at"].as_u64() > Some(0);
-        ensure!(findings.iter().any(ran), "{checker} checked nothing:\n{said}");
+        ensure!(findings.iter().any(ran), "{checker} checked nothing:\n{log}");
     }
-    eprintln!("{said}");
+    eprintln!("{log}");
     Ok(())
 }

@@ -10,12 +10,12 @@ use anyhow::{Context, Result, bail};
 /// # Errors
 ///
 /// Fails with build instructions if the binary does not exist.
-pub fn ours(name: &str) -> Result<PathBuf> {
+pub fn pgctl_binary(name: &str) -> Result<PathBuf> {
     let dir = match std::env::var_os("PGCTL_BIN_DIR") {
         Some(dir) => PathBuf::from(dir),
         None => {
-            let own = std::env::current_exe().context("cannot tell where this program is")?;
-            let dir = own.parent().unwrap_or(Path::new("/"));
+            let current_exe = std::env::current_exe().context("cannot tell where this program is")?;
+            let dir = current_exe.parent().unwrap_or(Path::new("/"));
             if dir.ends_with("deps") {
                 dir.parent().unwrap_or(dir).to_owned()
             } else {

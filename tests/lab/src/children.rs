@@ -12,9 +12,9 @@ use anyhow::{Context, Result, anyhow};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lifetime {
     /// The kernel kills the child when this process exits.
-    WithUs,
+    DiesWithParent,
     /// The child keeps running. Used by `make demo KEEP=1`.
-    Own,
+    Detached,
 }
 
 /// Returns a command for `program`, which the caller completes and starts with [`spawn`].
@@ -25,7 +25,7 @@ pub enum Lifetime {
 pub fn command(program: impl AsRef<OsStr>, lifetime: Lifetime) -> Command {
     // `setsid` and `setpriv` replace themselves with the program, so no unsafe `pre_exec` is needed.
     let mut command = Command::new("setsid");
-    if matches!(lifetime, Lifetime::WithUs) {
+    if matches!(lifetime, Lifetime::DiesWithParent) {
         command.args(["setpriv", "--pdeathsig", "KILL", "--"]);
     }
     command.arg(program);
@@ -35,9 +35,9 @@ pub fn command(program: impl AsRef<OsStr>, lifetime: Lifetime) -> Command {
 /// Starts a command created by [`command`].
 pub fn spawn(command: Command) -> Result<Child> {
     let name = format!("{command:?}");
-    let (answer, result) = channel();
+    let (reply, result) = channel();
     spawner()
-        .send((command, answer))
+        .send((command, reply))
         .map_err(|_| anyhow!("the lab's spawner thread died"))?;
     result
         .recv()
@@ -45,20 +45,20 @@ pub fn spawn(command: Command) -> Result<Child> {
         .with_context(|| format!("cannot start {name}; scripts/install-deps installs what the lab needs"))
 }
 
-type Job = (Command, Sender<std::io::Result<Child>>);
+type SpawnRequest = (Command, Sender<std::io::Result<Child>>);
 
 /// Returns the channel to the thread that spawns all children.
 ///
 /// Linux sends the parent-death signal when the spawning *thread* exits. Test threads and runtime workers are
 /// short-lived, so a dedicated thread that lasts as long as the process is used.
-fn spawner() -> &'static Sender<Job> {
-    static SPAWNER: OnceLock<Sender<Job>> = OnceLock::new();
+fn spawner() -> &'static Sender<SpawnRequest> {
+    static SPAWNER: OnceLock<Sender<SpawnRequest>> = OnceLock::new();
     SPAWNER.get_or_init(|| {
-        let (jobs, inbox) = channel::<Job>();
+        let (jobs, inbox) = channel::<SpawnRequest>();
         thread::spawn(move || {
-            for (mut command, answer) in inbox {
+            for (mut command, reply) in inbox {
                 // The receiver is gone only if the caller panicked.
-                let _ = answer.send(command.spawn());
+                let _ = reply.send(command.spawn());
             }
         });
         jobs

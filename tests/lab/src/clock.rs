@@ -22,7 +22,7 @@ impl Mono {
     }
 
     /// Converts microseconds since the Unix epoch, assuming that the wall clock has not been stepped since then.
-    pub fn of_wall_clock(micros: u64) -> Mono {
+    pub fn from_wall_clock(micros: u64) -> Mono {
         let wall = clock_gettime(ClockId::CLOCK_REALTIME).expect("Linux always has CLOCK_REALTIME");
         let now = wall.tv_sec() as u64 * 1_000_000_000 + wall.tv_nsec() as u64;
         Mono(Mono::now().0.saturating_sub(now.saturating_sub(micros * 1_000)))

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::condition::wait_until;
 use crate::lab::Lab;
-use crate::network::End;
+use crate::network::NetworkEndpoint;
 use crate::node::Node;
 use crate::node_config::NodeSection;
 use crate::{binaries, failovers};
@@ -86,14 +86,14 @@ impl Cluster {
     }
 
     /// Creates another data node on a new host, without starting it. It is in no member list, so it asks to join when
-    /// started. Call [`Cluster::take_in`] to add it to this value.
+    /// started. Call [`Cluster::add_node`] to add it to this value.
     ///
     /// # Panics
     ///
     /// Panics if the cluster has no data node to copy the configuration from.
-    pub fn spare(&self, name: &str) -> Result<Node> {
-        let pattern = self.data_nodes().next().expect("a cluster has a data node");
-        let mut config = pattern.config.clone();
+    pub fn new_spare_node(&self, name: &str) -> Result<Node> {
+        let template = self.data_nodes().next().expect("a cluster has a data node");
+        let mut config = template.config.clone();
         let host = self.lab.host(&format!("{}-{name}", config.cluster.name))?;
         let ip = IpAddr::V4(host.ip());
         let dir = host.dir().to_owned();
@@ -114,7 +114,7 @@ impl Cluster {
     }
 
     /// Adds a node to this value, so that waits, queries and network faults include it.
-    pub fn take_in(&mut self, node: Node) {
+    pub fn add_node(&mut self, node: Node) {
         self.nodes.push(node);
     }
 
@@ -123,7 +123,7 @@ impl Cluster {
     /// # Panics
     ///
     /// Panics if there is no such node.
-    pub fn take_out(&mut self, name: &str) -> Node {
+    pub fn remove_node(&mut self, name: &str) -> Node {
         let found = self.nodes.iter().position(|node| node.name() == name);
         self.nodes
             .remove(found.unwrap_or_else(|| panic!("there is no node {name}")))
@@ -154,7 +154,7 @@ impl Cluster {
     pub async fn primary(&self) -> Result<String> {
         let mut found = Vec::new();
         for node in self.data_nodes().filter(|node| node.host().is_on()) {
-            if node.says("/primary").await {
+            if node.endpoint_is_ok("/primary").await {
                 found.push(node.name().to_owned());
             }
         }
@@ -175,7 +175,7 @@ impl Cluster {
     ///
     /// Fails after `deadline`, with the tails of the agents' logs.
     pub async fn wait_for_primary(&self, deadline: Duration) -> Result<String> {
-        self.explained(wait_until("there is a primary", deadline, || self.primary()).await)
+        self.with_log_tails(wait_until("there is a primary", deadline, || self.primary()).await)
     }
 
     /// Waits until `standbys` servers stream from a primary as synchronous candidates, and `pgctl status` shows that
@@ -186,13 +186,13 @@ impl Cluster {
     /// Fails after `deadline`, with the tails of the agents' logs.
     pub async fn wait_in_sync(&self, standbys: usize, deadline: Duration) -> Result<String> {
         let what = format!("{standbys} standbys are in sync");
-        self.explained(wait_until(&what, deadline, || self.primary_with_standbys(standbys)).await)
+        self.with_log_tails(wait_until(&what, deadline, || self.primary_with_standbys(standbys)).await)
     }
 
     /// Like [`Cluster::wait_in_sync`], for all data nodes that are powered on.
     pub async fn wait_all_in_sync(&self, deadline: Duration) -> Result<String> {
-        let on = self.data_nodes().filter(|node| node.host().is_on()).count();
-        self.wait_in_sync(on.saturating_sub(1), deadline).await
+        let powered_on = self.data_nodes().filter(|node| node.host().is_on()).count();
+        self.wait_in_sync(powered_on.saturating_sub(1), deadline).await
     }
 
     async fn primary_with_standbys(&self, standbys: usize) -> Result<String> {
@@ -201,11 +201,11 @@ impl Cluster {
         let query = "SELECT application_name, state, sync_state FROM pg_stat_replication";
         let rows = node.sql(query).await?;
         let synchronous = node.config.bootstrap.sync_mode != "async";
-        let counts = |row: &&Vec<Option<String>>| {
+        let is_in_sync = |row: &&Vec<Option<String>>| {
             let field = |i: usize| row.get(i).and_then(Option::as_deref).unwrap_or("");
             field(1) == "streaming" && (!synchronous || matches!(field(2), "quorum" | "sync"))
         };
-        let found = rows.iter().filter(counts).count();
+        let found = rows.iter().filter(is_in_sync).count();
         if found != standbys {
             bail!("{primary} counts {found} of {standbys} standbys; pg_stat_replication: {rows:?}");
         }
@@ -218,7 +218,7 @@ impl Cluster {
         Ok(primary)
     }
 
-    fn explained<T>(&self, result: Result<T>) -> Result<T> {
+    fn with_log_tails<T>(&self, result: Result<T>) -> Result<T> {
         result.with_context(|| {
             let tails = self
                 .nodes
@@ -241,14 +241,14 @@ impl Cluster {
     }
 
     /// Returns the path of a node's `node.toml`, for `--config`.
-    pub fn config_of(&self, name: &str) -> String {
+    pub fn config_path(&self, name: &str) -> String {
         let path = self.node(name).host().dir().join("node.toml");
         path.display().to_string()
     }
 
     /// Returns a `pgctl` command with this cluster's endpoints and secret.
     pub fn pgctl_command(&self) -> Result<Command> {
-        let mut command = Command::new(binaries::ours("pgctl")?);
+        let mut command = Command::new(binaries::pgctl_binary("pgctl")?);
         command
             .env("PGCTL_ENDPOINT", self.endpoints())
             .envs(self.secret.iter().map(|file| ("PGCTL_SECRET_FILE", file)))
@@ -266,8 +266,8 @@ impl Cluster {
         command.args(args);
         // Kill the command if the caller stops waiting for it.
         let mut command = tokio::process::Command::from(command);
-        let done = command.kill_on_drop(true).output().await;
-        done.with_context(|| format!("cannot run pgctl {}", args.join(" ")))
+        let output = command.kill_on_drop(true).output().await;
+        output.with_context(|| format!("cannot run pgctl {}", args.join(" ")))
     }
 
     /// Runs `pgctl` and returns its standard output.
@@ -276,18 +276,18 @@ impl Cluster {
     ///
     /// Fails with the command's output if the exit status is nonzero.
     pub async fn pgctl_ok(&self, args: &[&str]) -> Result<String> {
-        let done = self.pgctl(args).await?;
-        let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        if !done.status.success() {
+        let output = self.pgctl(args).await?;
+        let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        if !output.status.success() {
             bail!(
                 "pgctl {}: {}\n{}\n{}",
                 args.join(" "),
-                done.status,
-                said(&done.stderr),
-                said(&done.stdout)
+                output.status,
+                to_text(&output.stderr),
+                to_text(&output.stdout)
             );
         }
-        Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// Disconnects a node from all other hosts and from the clients.
@@ -296,7 +296,7 @@ impl Cluster {
     ///
     /// Like all network faults, fails unless the lab was created with `Lab::with_hosts`.
     pub fn isolate(&self, node: &str) -> Result<()> {
-        self.lab.network()?.cut(self.node(node).host().end()?, End::Any)
+        self.lab.network()?.cut(self.node(node).host().endpoint()?, NetworkEndpoint::Any)
     }
 
     /// Disconnects a node from the other nodes. Clients can still reach it.
@@ -309,28 +309,28 @@ impl Cluster {
     pub fn cut(&self, a: &str, b: &str) -> Result<()> {
         self.lab
             .network()?
-            .cut(self.node(a).host().end()?, self.node(b).host().end()?)
+            .cut(self.node(a).host().endpoint()?, self.node(b).host().endpoint()?)
     }
 
     /// Drops packets from `from` to `to`, but not in the other direction.
     pub fn cut_one_way(&self, from: &str, to: &str) -> Result<()> {
         self.lab
             .network()?
-            .cut_one_way(self.node(from).host().end()?, self.node(to).host().end()?)
+            .cut_one_way(self.node(from).host().endpoint()?, self.node(to).host().endpoint()?)
     }
 
     /// Drops all packets that `node` sends. It can still receive.
     pub fn mute(&self, node: &str) -> Result<()> {
         self.lab
             .network()?
-            .cut_one_way(self.node(node).host().end()?, End::Any)
+            .cut_one_way(self.node(node).host().endpoint()?, NetworkEndpoint::Any)
     }
 
     /// Drops all packets sent to `node`. It can still send.
     pub fn deafen(&self, node: &str) -> Result<()> {
         self.lab
             .network()?
-            .cut_one_way(End::Any, self.node(node).host().end()?)
+            .cut_one_way(NetworkEndpoint::Any, self.node(node).host().endpoint()?)
     }
 
     /// Removes all network faults.

@@ -44,11 +44,11 @@ impl Haproxy {
     pub async fn start(lab: &Lab, backends: &[Backend]) -> Result<Haproxy> {
         let dir = lab.dir().join("haproxy");
         fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
-        let ours = |port| SocketAddr::from((lab.our_address(), port));
-        let read_write = ours(crate::ports::free_port()?);
-        let read_only = ours(crate::ports::free_port()?);
+        let local_address = |port| SocketAddr::from((lab.client_address(), port));
+        let read_write = local_address(crate::ports::free_port()?);
+        let read_only = local_address(crate::ports::free_port()?);
         let socket = dir.join("admin.sock");
-        let text = adapted(
+        let text = adapt_config(
             SHIPPED,
             backends,
             read_write,
@@ -75,16 +75,16 @@ impl Haproxy {
             read_only,
         };
         wait_until("HAProxy knows every server's role", DEADLINE, || {
-            let ended = proxy.process.try_wait();
+            let exit_status = proxy.process.try_wait();
             let (log, socket) = (dir.join("haproxy.log"), socket.clone());
             async move {
-                if let Some(status) = ended? {
+                if let Some(status) = exit_status? {
                     bail!(
                         "it ended ({status}): {}",
                         fs::read_to_string(log).unwrap_or_default()
                     );
                 }
-                all_checked(&statistics(&socket).await?)
+                ensure_all_checked(&statistics(&socket).await?)
             }
         })
         .await?;
@@ -99,7 +99,7 @@ impl Haproxy {
 
 impl Drop for Haproxy {
     fn drop(&mut self) {
-        if self.lifetime == Lifetime::WithUs {
+        if self.lifetime == Lifetime::DiesWithParent {
             // HAProxy has no state to save, and clients should see an abrupt disconnect.
             let _ = self.process.kill();
             let _ = self.process.wait();
@@ -119,7 +119,7 @@ async fn statistics(socket: &Path) -> Result<String> {
 }
 
 /// Fails unless every server of the `primary` backend has a settled check result.
-fn all_checked(csv: &str) -> Result<()> {
+fn ensure_all_checked(csv: &str) -> Result<()> {
     let mut lines = csv.lines();
     let names: Vec<&str> = lines
         .next()
@@ -169,7 +169,7 @@ fn program() -> &'static str {
 }
 
 /// Returns the shipped configuration with the lab's addresses.
-fn adapted(
+fn adapt_config(
     shipped: &str,
     backends: &[Backend],
     read_write: SocketAddr,
@@ -212,39 +212,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_was_not_asked_yet_is_not_known() {
+    fn waits_until_every_server_is_checked() {
         let csv = |a: &str, b: &str| {
             format!(
                 "# pxname,svname,status,check_status,\nprimary,a,{a},\nprimary,b,{b},\nprimary,BACKEND,UP,,\n"
             )
         };
-        assert!(all_checked(&csv("UP,L7OK", "DOWN,L7STS")).is_ok());
-        assert!(all_checked(&(csv("UP,L7OK", "NOLB,L7OKC") + "primary,pgctl:hold,no check,,\n")).is_ok());
-        assert!(all_checked(&csv("DOWN,L4CON", "DOWN,L7STS")).is_ok());
-        assert!(all_checked(&csv("UP,L7OK", "UP 1/2,L7STS")).is_err());
-        assert!(all_checked(&csv("UP,INI", "UP,INI")).is_err());
-        assert!(all_checked("# pxname,svname,status,check_status,\n").is_err());
+        assert!(ensure_all_checked(&csv("UP,L7OK", "DOWN,L7STS")).is_ok());
+        assert!(ensure_all_checked(&(csv("UP,L7OK", "NOLB,L7OKC") + "primary,pgctl:hold,no check,,\n")).is_ok());
+        assert!(ensure_all_checked(&csv("DOWN,L4CON", "DOWN,L7STS")).is_ok());
+        assert!(ensure_all_checked(&csv("UP,L7OK", "UP 1/2,L7STS")).is_err());
+        assert!(ensure_all_checked(&csv("UP,INI", "UP,INI")).is_err());
+        assert!(ensure_all_checked("# pxname,svname,status,check_status,\n").is_err());
     }
 
     #[test]
-    fn the_shipped_file_is_adapted_in_each_place() {
+    fn replaces_all_addresses_in_shipped_config() {
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let backend = Backend {
             name: "x1".to_owned(),
             postgres: address(6001),
             http: address(6002),
         };
-        let text = adapted(SHIPPED, &[backend], address(7001), address(7002), "/x/y.sock").expect("adapts");
+        let text = adapt_config(SHIPPED, &[backend], address(7001), address(7002), "/x/y.sock").expect("adapts");
         assert_eq!(
             text.matches("server x1 127.0.0.1:6001 check port 6002").count(),
             2
         );
         assert!(text.contains("server pgctl:hold 127.0.0.1:1 backup"));
         assert!(text.contains("check port 6002 tcp-ut 10s"));
-        for gone in ["10.0.0.", ":5000", ":5001\n", "/run/haproxy"] {
+        for removed in ["10.0.0.", ":5000", ":5001\n", "/run/haproxy"] {
             assert!(
-                !text.lines().any(|l| !l.starts_with('#') && l.contains(gone)),
-                "{gone} is still in:\n{text}"
+                !text.lines().any(|l| !l.starts_with('#') && l.contains(removed)),
+                "{removed} is still in:\n{text}"
             );
         }
         assert!(text.contains("bind 127.0.0.1:7001") && text.contains("bind 127.0.0.1:7002"));

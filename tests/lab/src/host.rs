@@ -16,7 +16,7 @@ use nix::unistd::Uid;
 
 use crate::children::{self, Lifetime};
 use crate::clock::Mono;
-use crate::network::{End, Network, PortOfHost};
+use crate::network::{NetworkEndpoint, Network, SwitchPort};
 use crate::os_user::OsUser;
 use crate::processes::{self, ProcessInfo};
 use crate::program::{Program, lock};
@@ -32,7 +32,7 @@ pub struct Host {
     name: String,
     dir: PathBuf,
     lifetime: Lifetime,
-    link: Option<(Arc<Network>, PortOfHost)>,
+    link: Option<(Arc<Network>, SwitchPort)>,
     running: Option<Running>,
 }
 
@@ -51,7 +51,7 @@ impl Host {
         name: &str,
         dir: &Path,
         lifetime: Lifetime,
-        link: Option<(Arc<Network>, PortOfHost)>,
+        link: Option<(Arc<Network>, SwitchPort)>,
     ) -> Host {
         Host {
             name: name.to_owned(),
@@ -109,14 +109,14 @@ impl Host {
             .read_line(&mut line)
             .context("cannot hear from the new host")?;
         if line.trim() != "up" {
-            let heard = unshare
+            let output = unshare
                 .wait_with_output()
                 .context("the new host's first process vanished")?;
             bail!(
                 "cannot make namespaces for host {}: {}; the lab needs root, or a kernel that lets users make \
                  namespaces",
                 self.name,
-                String::from_utf8_lossy(&heard.stderr).trim()
+                String::from_utf8_lossy(&output.stderr).trim()
             );
         }
         let unshare_pid = unshare.id() as i32;
@@ -170,7 +170,7 @@ impl Host {
     }
 
     /// Returns the PID to kill in order to power off a host that outlives this process.
-    pub fn power_button(&self) -> Option<u32> {
+    pub fn unshare_pid(&self) -> Option<u32> {
         self.running.as_ref().map(|running| running.unshare.id())
     }
 
@@ -204,24 +204,24 @@ impl Host {
     ///
     /// Fails if the host is off, or with the program's standard error if it fails.
     pub fn output(&self, user: &OsUser, program: &Path, args: &[&str]) -> Result<String> {
-        let mut command = self.enter(user, Lifetime::WithUs)?;
+        let mut command = self.enter(user, Lifetime::DiesWithParent)?;
         command
             .arg(program)
             .args(args)
             .current_dir("/")
             .stdin(Stdio::null());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let done = children::spawn(command)?.wait_with_output();
-        let done = done.with_context(|| format!("cannot wait for {}", program.display()))?;
-        if !done.status.success() {
+        let result = children::spawn(command)?.wait_with_output();
+        let result = result.with_context(|| format!("cannot wait for {}", program.display()))?;
+        if !result.status.success() {
             bail!(
                 "{} {}: {}",
                 program.display(),
                 args.join(" "),
-                String::from_utf8_lossy(&done.stderr).trim()
+                String::from_utf8_lossy(&result.stderr).trim()
             );
         }
-        Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+        Ok(String::from_utf8_lossy(&result.stdout).into_owned())
     }
 
     fn enter(&self, user: &OsUser, lifetime: Lifetime) -> Result<Command> {
@@ -317,9 +317,9 @@ impl Host {
     /// # Errors
     ///
     /// Fails if the host has no network namespace.
-    pub fn end(&self) -> Result<End> {
+    pub fn endpoint(&self) -> Result<NetworkEndpoint> {
         match &self.link {
-            Some((_, port)) => Ok(End::Host(port.clone())),
+            Some((_, port)) => Ok(NetworkEndpoint::Host(port.clone())),
             None => bail!(
                 "{} has no network of its own; make the lab with Lab::with_hosts()",
                 self.name
@@ -330,7 +330,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        if self.lifetime == Lifetime::WithUs
+        if self.lifetime == Lifetime::DiesWithParent
             && let Err(e) = self.power_off()
         {
             eprintln!("lab: {e:#}");

@@ -48,14 +48,14 @@ async fn exchange(method: &str, address: SocketAddr, path: &str) -> Result<Respo
             format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes(),
         )
         .await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    parse(&String::from_utf8_lossy(&answer))
+    let mut raw_response = Vec::new();
+    stream.read_to_end(&mut raw_response).await?;
+    parse(&String::from_utf8_lossy(&raw_response))
 }
 
-fn parse(answer: &str) -> Result<Response> {
-    let Some((head, body)) = answer.split_once("\r\n\r\n") else {
-        bail!("not an HTTP answer: {answer:?}")
+fn parse(raw_response: &str) -> Result<Response> {
+    let Some((head, body)) = raw_response.split_once("\r\n\r\n") else {
+        bail!("not an HTTP answer: {raw_response:?}")
     };
     let mut lines = head.split("\r\n");
     let status = lines.next().unwrap_or_default();
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_plain_and_chunked_answers() {
+    fn parses_plain_and_chunked_responses() {
         let plain = parse("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 2\r\n\r\nno").expect("plain");
         assert_eq!((plain.status, plain.body.as_str()), (503, "no"));
         let chunked = parse(

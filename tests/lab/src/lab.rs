@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::children::Lifetime;
 use crate::host::Host;
-use crate::leaks::leaks;
+use crate::leaks::find_leaks;
 use crate::network::Network;
 use crate::os_user::OsUser;
 
@@ -28,7 +28,7 @@ struct Inner {
     // Field order matters: the network's processes must stop before the directory is removed.
     network: Option<Arc<Network>>,
     dir: TempDir,
-    run: String,
+    run_id: String,
     lifetime: Lifetime,
     servers_run_as: OsUser,
     hosts: AtomicU8,
@@ -41,18 +41,18 @@ impl Drop for Inner {
     /// Removes this run's empty control groups. A real machine would lose them on power-off, but the lab's hosts share
     /// this machine's hierarchy.
     fn drop(&mut self) {
-        if self.lifetime == Lifetime::Own {
+        if self.lifetime == Lifetime::Detached {
             return;
         }
         for groups in CONTROL_GROUPS {
             for group in fs::read_dir(groups).into_iter().flatten().flatten() {
-                if group.file_name().to_string_lossy().contains(&self.run) {
+                if group.file_name().to_string_lossy().contains(&self.run_id) {
                     // A group that is not empty is still in use, so ignore the error.
                     let _ = fs::remove_dir(group.path());
                 }
             }
         }
-        let leaks = leaks(self.dir.path());
+        let leaks = find_leaks(self.dir.path());
         unmount_below(self.dir.path());
         // Do not mask the failure of a test that is already panicking.
         assert!(
@@ -65,11 +65,11 @@ impl Drop for Inner {
 /// Unmounts everything below `dir`, which could not be removed otherwise.
 fn unmount_below(dir: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-    let below: Vec<&str> = places.filter(|place| Path::new(place).starts_with(dir)).collect();
-    for place in below.into_iter().rev() {
+    let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+    let below: Vec<&str> = mount_points.filter(|mount_point| Path::new(mount_point).starts_with(dir)).collect();
+    for mount_point in below.into_iter().rev() {
         // If this fails, the directory is left behind.
-        let _ = Command::new("umount").args(["--lazy", place]).status();
+        let _ = Command::new("umount").args(["--lazy", mount_point]).status();
     }
 }
 
@@ -82,7 +82,7 @@ impl Lab {
     ///
     /// Fails if the directory cannot be created, or if no OS account is suitable for the servers.
     pub fn new() -> Result<Lab> {
-        Lab::build(Lifetime::WithUs, false)
+        Lab::build(Lifetime::DiesWithParent, false)
     }
 
     /// Creates a lab in which each host has its own network namespace and address, and uses the standard ports. This
@@ -92,32 +92,32 @@ impl Lab {
     ///
     /// Fails like [`Lab::new`], and also without root or kernel support for bridges.
     pub fn with_hosts() -> Result<Lab> {
-        Lab::build(Lifetime::WithUs, true)
+        Lab::build(Lifetime::DiesWithParent, true)
     }
 
     /// Creates a loopback lab whose files and processes outlive both this value and this process.
-    pub fn that_stays() -> Result<Lab> {
-        Lab::build(Lifetime::Own, false)
+    pub fn persistent() -> Result<Lab> {
+        Lab::build(Lifetime::Detached, false)
     }
 
     fn build(lifetime: Lifetime, with_network: bool) -> Result<Lab> {
         crate::reject_forbidden_retry();
-        let below = std::env::var_os("PGCTL_LAB_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
+        let parent_dir = std::env::var_os("PGCTL_LAB_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
         let mut dir = tempfile::Builder::new()
             .prefix("pgctl-lab-")
-            .tempdir_in(&below)
-            .with_context(|| format!("cannot make a folder in {}", below.display()))?;
-        dir.disable_cleanup(lifetime == Lifetime::Own);
+            .tempdir_in(&parent_dir)
+            .with_context(|| format!("cannot make a folder in {}", parent_dir.display()))?;
+        dir.disable_cleanup(lifetime == Lifetime::Detached);
         // The servers run under another account, which must be able to traverse the directory.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))
             .with_context(|| format!("cannot open {} to the servers' account", dir.path().display()))?;
-        let run = dir
+        let run_id = dir
             .path()
             .file_name()
             .unwrap_or_default()
             .to_string_lossy()
             .to_lowercase();
-        let run = run
+        let run_id = run_id
             .trim_start_matches("pgctl-lab-")
             .trim_start_matches('.')
             .to_owned();
@@ -131,7 +131,7 @@ impl Lab {
             inner: Arc::new(Inner {
                 network,
                 dir,
-                run,
+                run_id,
                 lifetime,
                 servers_run_as,
                 hosts: AtomicU8::new(0),
@@ -144,8 +144,8 @@ impl Lab {
     }
 
     /// Returns a short ID that is unique to this lab, for names that are global on the machine.
-    pub fn run(&self) -> &str {
-        &self.inner.run
+    pub fn run_id(&self) -> &str {
+        &self.inner.run_id
     }
 
     /// Returns the OS account that runs the servers.
@@ -174,11 +174,11 @@ impl Lab {
     }
 
     /// Returns this process's address as seen from the hosts, or loopback if there is no network.
-    pub fn our_address(&self) -> Ipv4Addr {
+    pub fn client_address(&self) -> Ipv4Addr {
         self.inner
             .network
             .as_ref()
-            .map_or(Ipv4Addr::LOCALHOST, |network| network.our_address())
+            .map_or(Ipv4Addr::LOCALHOST, |network| network.client_address())
     }
 
     /// Creates a powered-off host. Its disk is the directory `name`, owned by the servers' account.
@@ -192,10 +192,10 @@ impl Lab {
         Ok(Host::new(name, &dir, self.lifetime(), link))
     }
 
-    /// Returns `usual` if hosts have their own addresses, and otherwise a free loopback port.
-    pub fn port_for(&self, usual: u16) -> Result<u16> {
+    /// Returns `standard_port` if hosts have their own addresses, and otherwise a free loopback port.
+    pub fn port_for(&self, standard_port: u16) -> Result<u16> {
         if self.has_network() {
-            Ok(usual)
+            Ok(standard_port)
         } else {
             crate::ports::free_port()
         }

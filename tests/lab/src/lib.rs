@@ -37,7 +37,7 @@
 //!   faults need [`Lab::with_hosts`] and root.
 //! * [`Host`] is a simulated machine that can run any program, lose power and be frozen.
 //! * [`Writer`], [`History`] and [`verify()`] write rows and check that the acknowledged ones survive.
-//! * [`Haproxy`] runs the shipped HAProxy configuration, and [`Pgbouncer`] runs a pooler. [`Front`] combines both for a
+//! * [`Haproxy`] runs the shipped HAProxy configuration, and [`Pgbouncer`] runs a pooler. [`ProxyChain`] combines both for a
 //!   major upgrade.
 //! * [`wait_until`] polls a condition until a deadline, and reports the last failure.
 //!
@@ -51,7 +51,7 @@ mod clock;
 mod cluster;
 mod condition;
 mod failovers;
-mod front;
+mod proxies;
 mod haproxy;
 mod host;
 pub mod http;
@@ -76,12 +76,12 @@ pub use clock::Mono;
 pub use cluster::Cluster;
 pub use cluster::builder::{ClusterBuilder, new_secret, security};
 pub use condition::wait_until;
-pub use front::Front;
+pub use proxies::ProxyChain;
 pub use haproxy::{Backend, Haproxy};
 pub use host::Host;
 pub use interrupt::interrupted;
 pub use lab::{CONTROL_GROUPS, Lab};
-pub use network::{End, Network, PortOfHost, Shape};
+pub use network::{NetworkEndpoint, Network, SwitchPort, Shape};
 pub use node::Node;
 pub use os_user::OsUser;
 pub use pgbouncer::Pgbouncer;

@@ -18,12 +18,12 @@ use crate::children::{self, Lifetime};
 /// The name of the switch port for this process and its clients.
 const CLIENTS: &str = "clients";
 
-const SWITCH: &str = "ip link set lo up && ip link add br0 type bridge && ip link set br0 up && echo up && \
+const SWITCH_SCRIPT: &str = "ip link set lo up && ip link add br0 type bridge && ip link set br0 up && echo up && \
                       exec >/dev/null && exec sleep infinity";
 
 /// A host's connection to the switch.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct PortOfHost {
+pub struct SwitchPort {
     /// The switch-side interface, such as `h1`.
     pub(crate) interface: String,
     /// The host's address.
@@ -32,20 +32,20 @@ pub struct PortOfHost {
 
 /// The source or destination of the traffic that a fault affects.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum End {
-    Host(PortOfHost),
+pub enum NetworkEndpoint {
+    Host(SwitchPort),
     /// Everything outside the hosts: the clients and the test itself.
     Clients,
     /// Any source or destination.
     Any,
 }
 
-impl End {
+impl NetworkEndpoint {
     fn rule(&self, direction: &str) -> String {
         match self {
-            End::Host(port) => format!("{direction} \"{}\" ", port.interface),
-            End::Clients => format!("{direction} \"{CLIENTS}\" "),
-            End::Any => String::new(),
+            NetworkEndpoint::Host(port) => format!("{direction} \"{}\" ", port.interface),
+            NetworkEndpoint::Clients => format!("{direction} \"{CLIENTS}\" "),
+            NetworkEndpoint::Any => String::new(),
         }
     }
 }
@@ -62,19 +62,19 @@ pub enum Shape {
 }
 
 /// The drop percentage of a complete cut.
-const ALL: u8 = 100;
+const DROP_ALL: u8 = 100;
 
 /// The virtual switch.
 #[derive(Debug)]
 pub struct Network {
-    holder: Mutex<Child>,
-    holder_pid: i32,
+    switch_process: Mutex<Child>,
+    switch_pid: i32,
     /// The first three octets of the subnet. Hosts start at `.1`, and this process is `.254`.
     subnet: [u8; 3],
     uplink: String,
-    outlives_us: bool,
+    persistent: bool,
     /// The drop percentage for each source and destination.
-    cuts: Mutex<BTreeMap<(End, End), u8>>,
+    cuts: Mutex<BTreeMap<(NetworkEndpoint, NetworkEndpoint), u8>>,
     /// The interfaces that currently have a [`Shape`].
     shaped: Mutex<BTreeSet<String>>,
 }
@@ -90,32 +90,32 @@ impl Network {
             bail!("hosts with networks of their own need root; run as root, or use Lab::new() (loopback)");
         }
         let mut command = children::command("unshare", lifetime);
-        command.args(["--net", "sh", "-c", SWITCH]);
+        command.args(["--net", "sh", "-c", SWITCH_SCRIPT]);
         command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let mut holder = children::spawn(command)?;
-        let stdout = holder.stdout.take().context("stdout is piped")?;
+        let mut switch_process = children::spawn(command)?;
+        let stdout = switch_process.stdout.take().context("stdout is piped")?;
         let mut line = String::new();
         BufReader::new(stdout)
             .read_line(&mut line)
             .context("cannot hear from the switch")?;
         if line.trim() != "up" {
-            let heard = holder.wait_with_output().context("the switch vanished")?;
+            let output = switch_process.wait_with_output().context("the switch vanished")?;
             bail!(
                 "cannot make a switch: {}",
-                String::from_utf8_lossy(&heard.stderr).trim()
+                String::from_utf8_lossy(&output.stderr).trim()
             );
         }
-        let holder_pid = holder.id() as i32;
-        let (subnet, uplink) = connect_us(holder_pid)?;
+        let switch_pid = switch_process.id() as i32;
+        let (subnet, uplink) = connect_uplink(switch_pid)?;
         let network = Network {
-            holder: Mutex::new(holder),
-            holder_pid,
+            switch_process: Mutex::new(switch_process),
+            switch_pid,
             subnet,
             uplink,
-            outlives_us: lifetime == Lifetime::Own,
+            persistent: lifetime == Lifetime::Detached,
             cuts: Mutex::default(),
             shaped: Mutex::default(),
         };
@@ -124,9 +124,9 @@ impl Network {
     }
 
     /// Returns the port for host number `index`, from 1 to 200.
-    pub(crate) fn port(&self, index: u8) -> PortOfHost {
+    pub(crate) fn port(&self, index: u8) -> SwitchPort {
         let [a, b, c] = self.subnet;
-        PortOfHost {
+        SwitchPort {
             interface: format!("h{index}"),
             address: Ipv4Addr::new(a, b, c, index),
         }
@@ -138,14 +138,14 @@ impl Network {
     }
 
     /// Returns this process's address as seen from the hosts.
-    pub fn our_address(&self) -> Ipv4Addr {
+    pub fn client_address(&self) -> Ipv4Addr {
         let [a, b, c] = self.subnet;
         Ipv4Addr::new(a, b, c, 254)
     }
 
     /// Connects a newly powered-on host to the switch with a veth pair.
-    pub(crate) fn plug_in(&self, port: &PortOfHost, init: i32) -> Result<()> {
-        let PortOfHost { interface, address } = port;
+    pub(crate) fn plug_in(&self, port: &SwitchPort, init: i32) -> Result<()> {
+        let SwitchPort { interface, address } = port;
         // After a power cut, the kernel removes the old veth pair only with a delay.
         self.in_switch(&format!(
             "ip link del {interface} 2>/dev/null; ip link add {interface} type veth peer name eth0 netns {init} && \
@@ -154,7 +154,7 @@ impl Network {
         // Keep the MAC address stable across power cycles. Otherwise stale ARP entries would make the host unreachable
         // for 30 s or more.
         let [a, b, c, d] = address.octets();
-        in_network_of(
+        run_in_netns(
             init,
             &format!(
                 "ip link set lo up && ip link set eth0 address 02:00:{a:02x}:{b:02x}:{c:02x}:{d:02x} && \
@@ -165,16 +165,16 @@ impl Network {
     }
 
     /// Drops all packets from `from` to `to` until the network is healed. Requires nftables.
-    pub fn cut_one_way(&self, from: End, to: End) -> Result<()> {
+    pub fn cut_one_way(&self, from: NetworkEndpoint, to: NetworkEndpoint) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
-        cuts.insert((from, to), ALL);
+        cuts.insert((from, to), DROP_ALL);
         self.install(&cuts)
     }
 
     /// Randomly drops `percent` percent of the packets from `from` to `to` until the network is healed.
-    pub fn lose(&self, from: End, to: End, percent: u8) -> Result<()> {
+    pub fn drop_randomly(&self, from: NetworkEndpoint, to: NetworkEndpoint, percent: u8) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
-        cuts.insert((from, to), percent.min(ALL));
+        cuts.insert((from, to), percent.min(DROP_ALL));
         self.install(&cuts)
     }
 
@@ -183,8 +183,8 @@ impl Network {
     /// # Errors
     ///
     /// Fails if the kernel lacks the queueing discipline (see [`Network::can_delay`]), or if `host` is not a host.
-    pub fn shape(&self, host: &End, shape: Shape) -> Result<()> {
-        let End::Host(PortOfHost { interface, .. }) = host else {
+    pub fn shape(&self, host: &NetworkEndpoint, shape: Shape) -> Result<()> {
+        let NetworkEndpoint::Host(SwitchPort { interface, .. }) = host else {
             bail!("only what is sent to a host can be shaped, not {host:?}")
         };
         let root = format!("tc qdisc replace dev {interface} root");
@@ -212,10 +212,10 @@ impl Network {
     }
 
     /// Drops all packets between `a` and `b`, in both directions, until the network is healed.
-    pub fn cut(&self, a: End, b: End) -> Result<()> {
+    pub fn cut(&self, a: NetworkEndpoint, b: NetworkEndpoint) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
-        cuts.insert((a.clone(), b.clone()), ALL);
-        cuts.insert((b, a), ALL);
+        cuts.insert((a.clone(), b.clone()), DROP_ALL);
+        cuts.insert((b, a), DROP_ALL);
         self.install(&cuts)
     }
 
@@ -232,14 +232,14 @@ impl Network {
     }
 
     /// Replaces the whole rule set in one transaction, so that no packet slips through during the update.
-    fn install(&self, cuts: &BTreeMap<(End, End), u8>) -> Result<()> {
+    fn install(&self, cuts: &BTreeMap<(NetworkEndpoint, NetworkEndpoint), u8>) -> Result<()> {
         let mut rules = String::from(
             "table bridge cuts {}\ndelete table bridge cuts\ntable bridge cuts { chain forward { \
              type filter hook forward priority 0; policy accept;\n",
         );
         for ((from, to), percent) in cuts {
             let chance = match *percent {
-                ALL => String::new(),
+                DROP_ALL => String::new(),
                 percent => format!("numgen random mod 100 < {percent} "),
             };
             writeln!(
@@ -250,17 +250,17 @@ impl Network {
             )?;
         }
         rules.push_str("}\n}\n");
-        in_network_of(self.holder_pid, "nft -f -", Some(&rules))
+        run_in_netns(self.switch_pid, "nft -f -", Some(&rules))
     }
 
     fn in_switch(&self, script: &str) -> Result<()> {
-        in_network_of(self.holder_pid, script, None)
+        run_in_netns(self.switch_pid, script, None)
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        if self.outlives_us {
+        if self.persistent {
             return;
         }
         // Delete the uplink explicitly, because the kernel would remove it only after a delay.
@@ -268,16 +268,16 @@ impl Drop for Network {
             .args(["link", "del", &self.uplink])
             .stderr(Stdio::null())
             .status();
-        let mut holder = self.holder.lock().unwrap_or_else(PoisonError::into_inner);
-        let _ = holder.kill();
-        let _ = holder.wait();
+        let mut switch_process = self.switch_process.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = switch_process.kill();
+        let _ = switch_process.wait();
     }
 }
 
 /// Connects this process to the switch, using a subnet that is not in use on this machine. RFC 2544 reserves
 /// 198.18.0.0/15 for tests, so it cannot clash with a real network.
-fn connect_us(switch: i32) -> Result<([u8; 3], String)> {
-    let mut last = String::new();
+fn connect_uplink(switch: i32) -> Result<([u8; 3], String)> {
+    let mut last_error = String::new();
     for attempt in 0..64_u32 {
         let number = std::process::id().wrapping_add(attempt * 37) % 512;
         let subnet = [198, 18 + (number / 256) as u8, (number % 256) as u8];
@@ -294,20 +294,20 @@ fn connect_us(switch: i32) -> Result<([u8; 3], String)> {
             "ip link add {uplink} type veth peer name {CLIENTS} netns {switch} && \
              ip addr add {a}.{b}.{c}.254/24 dev {uplink} && ip link set {uplink} up"
         );
-        let done = Command::new("sh")
+        let output = Command::new("sh")
             .args(["-c", &script])
             .output()
             .context("cannot run sh")?;
-        if done.status.success() {
+        if output.status.success() {
             return Ok((subnet, uplink));
         }
-        last = String::from_utf8_lossy(&done.stderr).trim().to_owned();
+        last_error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     }
-    bail!("cannot connect to the switch: {last}")
+    bail!("cannot connect to the switch: {last_error}")
 }
 
 /// Runs a shell script in the network namespace of process `pid`, without entering its other namespaces.
-fn in_network_of(pid: i32, script: &str, input: Option<&str>) -> Result<()> {
+fn run_in_netns(pid: i32, script: &str, input: Option<&str>) -> Result<()> {
     let mut command = Command::new("nsenter");
     command
         .arg("--target")
@@ -325,9 +325,9 @@ fn in_network_of(pid: i32, script: &str, input: Option<&str>) -> Result<()> {
             .write_all(input.as_bytes())
             .context("cannot write to the script")?;
     }
-    let done = child.wait_with_output().context("cannot wait for nsenter")?;
-    if !done.status.success() {
-        bail!("{script}: {}", String::from_utf8_lossy(&done.stderr).trim());
+    let output = child.wait_with_output().context("cannot wait for nsenter")?;
+    if !output.status.success() {
+        bail!("{script}: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }

@@ -19,10 +19,10 @@ use crate::program::Program;
 use crate::{binaries, processes, sql};
 
 /// The timeout for a health endpoint request.
-const HTTP_DEADLINE: Duration = Duration::from_secs(2);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a killed agent may take to exit.
-const ENDS_WITHIN: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A test node. Dropping it powers it off.
 #[derive(Debug)]
@@ -34,8 +34,8 @@ pub struct Node {
     pub config_file: Option<PathBuf>,
     /// Environment variables for the agent, applied at each start.
     pub agent_env: Vec<(String, String)>,
-    /// A directory with another version of the agent, to use instead of the one that [`binaries::ours`] finds.
-    pub programs: Option<PathBuf>,
+    /// A directory with another version of the agent, to use instead of the one that [`binaries::pgctl_binary`] finds.
+    pub pgctl_bin_dir: Option<PathBuf>,
     agent: Option<Program>,
 }
 
@@ -46,7 +46,7 @@ impl Node {
             config,
             config_file: None,
             agent_env: Vec::new(),
-            programs: None,
+            pgctl_bin_dir: None,
             agent: None,
         }
     }
@@ -125,7 +125,7 @@ impl Node {
     /// Fails if the agent is already running or is not built.
     pub async fn start(&mut self) -> Result<()> {
         // An agent that was just killed may not have exited yet.
-        wait_until("the previous agent has exited", ENDS_WITHIN, || async {
+        wait_until("the previous agent has exited", EXIT_TIMEOUT, || async {
             ensure!(
                 self.agent_pid().is_none(),
                 "the agent of {} runs already",
@@ -147,25 +147,25 @@ impl Node {
             .mode(0o750)
             .create(&self.config.node.state_dir)?;
         self.host.power_on().await?;
-        let agent = match &self.programs {
-            Some(folder) => folder.join("pgctl-agent"),
-            None => binaries::ours("pgctl-agent")?,
+        let agent = match &self.pgctl_bin_dir {
+            Some(dir) => dir.join("pgctl-agent"),
+            None => binaries::pgctl_binary("pgctl-agent")?,
         };
         let variables = self
             .agent_env
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .chain([format!("PGCTL_FAILPOINTS={}", self.host.dir().display())]);
-        let words: Vec<String> = variables
-            .chain([agent, "--config".into(), config].map(|word| word.display().to_string()))
+        let args: Vec<String> = variables
+            .chain([agent, "--config".into(), config].map(|arg| arg.display().to_string()))
             .collect();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
         // `env` execs the agent, so there is no extra process.
         let started = self.host.run(
             &OsUser::current()?,
             &self.log_path(),
             Path::new("/usr/bin/env"),
-            &words,
+            &args,
         )?;
         self.agent = Some(started);
         Ok(())
@@ -243,12 +243,12 @@ impl Node {
 
     /// Requests one of the node's health endpoints.
     pub async fn http(&self, path: &str) -> Result<Response> {
-        http::get(self.http_address(), path, HTTP_DEADLINE).await
+        http::get(self.http_address(), path, HTTP_TIMEOUT).await
     }
 
     /// Returns whether a health endpoint responds with 200.
-    pub async fn says(&self, path: &str) -> bool {
-        self.http(path).await.is_ok_and(|answer| answer.status == 200)
+    pub async fn endpoint_is_ok(&self, path: &str) -> bool {
+        self.http(path).await.is_ok_and(|response| response.status == 200)
     }
 
     /// Runs SQL on the node's server over TCP, and returns the rows as text.

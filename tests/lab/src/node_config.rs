@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_witness_has_no_server_and_says_so() {
+    fn witness_config_omits_postgres_section() {
         let address = SocketAddr::from(([127, 0, 0, 1], 7001));
         let member = |name: &str, witness| Member {
             name: name.to_owned(),

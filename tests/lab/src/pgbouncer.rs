@@ -32,9 +32,9 @@ impl Pgbouncer {
     ) -> Result<Pgbouncer> {
         host.power_on().await?;
         let user = lab.servers_run_as();
-        let folder = host.dir().join("pgbouncer");
-        user.make_dir(&folder)?;
-        let changed = |line: &str| match line.split('=').next().unwrap_or_default().trim() {
+        let dir = host.dir().join("pgbouncer");
+        user.make_dir(&dir)?;
+        let adapt_line = |line: &str| match line.split('=').next().unwrap_or_default().trim() {
             "*" => format!("* = host={} port={} user=postgres", server.ip(), server.port()),
             "listen_addr" => format!("listen_addr = {}", host.ip()),
             "listen_port" => format!("listen_port = {port}"),
@@ -43,19 +43,19 @@ impl Pgbouncer {
             "auth_file" => String::new(),
             _ => line.to_owned(),
         };
-        let text: Vec<String> = generated.lines().map(changed).collect();
-        let file = folder.join("pgbouncer.ini");
+        let text: Vec<String> = generated.lines().map(adapt_line).collect();
+        let file = dir.join("pgbouncer.ini");
         std::fs::write(&file, text.join("\n") + "\n")
             .with_context(|| format!("cannot write {}", file.display()))?;
-        let log = folder.join("log");
+        let log = dir.join("log");
         let program = PathBuf::from("/usr/sbin/pgbouncer");
         let mut program = host.run(user, &log, &program, &[&file.display().to_string()])?;
         let address = SocketAddr::from((host.ip(), port));
         wait_until("PgBouncer can reach a server", DEADLINE, || {
-            let ended = program.ended();
+            let exit_status = program.exit_status();
             let log = log.clone();
             async move {
-                if let Some(status) = ended? {
+                if let Some(status) = exit_status? {
                     bail!(
                         "it ended ({status}): {}",
                         std::fs::read_to_string(log).unwrap_or_default()

@@ -8,9 +8,9 @@ use anyhow::{Context, Result, bail};
 
 /// The ports lie below Linux's ephemeral range (32768 and up), so that an outgoing connection cannot take the port of a
 /// node that is powered off.
-const FIRST: u16 = 12_000;
-const BLOCK: u16 = 50;
-const BLOCKS: u16 = 400;
+const FIRST_PORT: u16 = 12_000;
+const PORTS_PER_BLOCK: u16 = 50;
+const BLOCK_COUNT: u16 = 400;
 
 struct Reserved {
     /// The file lock of each reserved block, held until the process exits.
@@ -51,9 +51,9 @@ fn reserve_block(reserved: &mut Reserved) -> Result<()> {
     // The locks are per user. Only the bind test separates the runs of different users.
     let dir = std::env::temp_dir().join(format!("pgctl-lab-ports-{}", nix::unistd::geteuid()));
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let offset = (std::process::id() % u32::from(BLOCKS)) as u16;
-    for i in 0..BLOCKS {
-        let block = (offset + i) % BLOCKS;
+    let offset = (std::process::id() % u32::from(BLOCK_COUNT)) as u16;
+    for i in 0..BLOCK_COUNT {
+        let block = (offset + i) % BLOCK_COUNT;
         let path = dir.join(block.to_string());
         let lock = OpenOptions::new()
             .create(true)
@@ -64,8 +64,8 @@ fn reserve_block(reserved: &mut Reserved) -> Result<()> {
         match lock.try_lock() {
             Ok(()) => {
                 reserved.locks.push(lock);
-                reserved.next = FIRST + block * BLOCK;
-                reserved.end = reserved.next + BLOCK;
+                reserved.next = FIRST_PORT + block * PORTS_PER_BLOCK;
+                reserved.end = reserved.next + PORTS_PER_BLOCK;
                 return Ok(());
             }
             Err(TryLockError::WouldBlock) => {}
@@ -75,7 +75,7 @@ fn reserve_block(reserved: &mut Reserved) -> Result<()> {
         }
     }
     bail!(
-        "all {BLOCKS} blocks of ports are taken by other runs; see {}",
+        "all {BLOCK_COUNT} blocks of ports are taken by other runs; see {}",
         dir.display()
     )
 }
@@ -85,8 +85,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn never_gives_one_port_twice() {
-        let mut ports: Vec<u16> = (0..3 * BLOCK / 2).map(|_| free_port().expect("a port")).collect();
+    fn never_returns_a_port_twice() {
+        let mut ports: Vec<u16> = (0..3 * PORTS_PER_BLOCK / 2).map(|_| free_port().expect("a port")).collect();
         ports.sort_unstable();
         let before = ports.len();
         ports.dedup();

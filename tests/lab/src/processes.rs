@@ -137,16 +137,16 @@ mod tests {
 
     #[test]
     fn reads_this_process() {
-        let me = std::process::id() as i32;
-        let info = ProcessInfo::read(me).expect("we exist");
+        let own_pid = std::process::id() as i32;
+        let info = ProcessInfo::read(own_pid).expect("we exist");
         assert!(info.alive() && info.parent > 0);
-        assert!(in_namespace_of(me).iter().any(|process| process.pid == me));
-        let footprint = Footprint::read(me).expect("our own memory is readable");
+        assert!(in_namespace_of(own_pid).iter().any(|process| process.pid == own_pid));
+        let footprint = Footprint::read(own_pid).expect("our own memory is readable");
         assert!(footprint.rss_bytes > 0 && footprint.pss_bytes > 0);
     }
 
     #[test]
-    fn a_gone_process_is_none() {
+    fn missing_process_reads_as_none() {
         assert!(ProcessInfo::read(i32::MAX).is_none());
     }
 }

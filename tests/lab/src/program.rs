@@ -36,7 +36,7 @@ impl Program {
     }
 
     /// Returns the exit status, or `None` if the program is still running.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
         lock(&self.nsenter)
             .try_wait()
             .with_context(|| format!("cannot wait for {}", self.name))
@@ -64,8 +64,8 @@ impl Program {
         let name = self.name.clone();
         let this = std::cell::RefCell::new(self);
         wait_until(&format!("{name} ends"), DEADLINE, || {
-            let ended = this.borrow_mut().ended();
-            async move { ended?.context("it still runs") }
+            let exit_status = this.borrow_mut().exit_status();
+            async move { exit_status?.context("it still runs") }
         })
         .await
     }

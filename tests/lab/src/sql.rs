@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use tokio::time::timeout;
 use tokio_postgres::{Config, NoTls, SimpleQueryMessage};
 
-const CONNECT: Duration = Duration::from_secs(2);
-const ANSWER: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the connection settings of the lab's clients: the superuser `postgres`, with trust authentication.
 pub fn config(server: SocketAddr) -> Config {
@@ -17,7 +17,7 @@ pub fn config(server: SocketAddr) -> Config {
         .user("postgres")
         .dbname("postgres")
         .application_name("lab")
-        .connect_timeout(CONNECT);
+        .connect_timeout(CONNECT_TIMEOUT);
     config.host(server.ip().to_string()).port(server.port());
     config
 }
@@ -30,15 +30,15 @@ pub async fn query(server: SocketAddr, text: &str) -> Result<Vec<Vec<Option<Stri
 /// Like [`query()`], in the given database.
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
 pub async fn query_in(server: SocketAddr, database: &str, query: &str) -> Result<Vec<Vec<Option<String>>>> {
-    let (client, connection) = timeout(CONNECT, config(server).dbname(database).connect(NoTls))
+    let (client, connection) = timeout(CONNECT_TIMEOUT, config(server).dbname(database).connect(NoTls))
         .await
-        .with_context(|| format!("no connection to {server} within {CONNECT:?}"))?
+        .with_context(|| format!("no connection to {server} within {CONNECT_TIMEOUT:?}"))?
         .with_context(|| format!("cannot connect to {server}"))?;
-    let driving = tokio::spawn(connection);
-    let answer = timeout(ANSWER, client.simple_query(query)).await;
-    driving.abort();
-    let messages = answer
-        .with_context(|| format!("no answer from {server} within {ANSWER:?} to: {query}"))?
+    let connection_task = tokio::spawn(connection);
+    let result = timeout(QUERY_TIMEOUT, client.simple_query(query)).await;
+    connection_task.abort();
+    let messages = result
+        .with_context(|| format!("no answer from {server} within {QUERY_TIMEOUT:?} to: {query}"))?
         .with_context(|| format!("{server} refused: {query}"))?;
     let rows = messages.into_iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => Some((0..row.len()).map(|i| row.get(i).map(str::to_owned)).collect()),

@@ -9,16 +9,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use lab::{DEADLINE, Lab, Program, Target, Writer, WriterOptions, sql, verify, wait_until};
 use nix::sys::signal::Signal;
-use plain::Plain;
+use plain::PlainServer;
 
 fn exists(path: &Path) -> bool {
     path.try_exists().unwrap_or(true)
 }
 
 #[tokio::test]
-async fn a_power_cut_ends_every_process_and_acknowledged_rows_survive_it() -> Result<()> {
+async fn power_cut_kills_processes_and_keeps_acknowledged_rows() -> Result<()> {
     let lab = Lab::new()?;
-    let mut node = Plain::new(&lab, "n1").await?;
+    let mut node = PlainServer::new(&lab, "n1").await?;
     Writer::prepare(node.address).await?;
     let writer = Writer::start(Target::Hosts(vec![node.address]), WriterOptions::default());
     writer.wait_for_acks(50, DEADLINE).await?;
@@ -28,7 +28,7 @@ async fn a_power_cut_ends_every_process_and_acknowledged_rows_survive_it() -> Re
         processes.len() > 5,
         "init, postmaster and its helpers: {processes:?}"
     );
-    let postmaster = node.host.postmaster_pid(&node.data()).context("a postmaster")?;
+    let postmaster = node.host.postmaster_pid(&node.data_dir()).context("a postmaster")?;
     assert_eq!(node.server.as_ref().and_then(Program::pid), Some(postmaster));
 
     let cut = node.host.power_off()?;
@@ -40,18 +40,18 @@ async fn a_power_cut_ends_every_process_and_acknowledged_rows_survive_it() -> Re
     }
     assert!(!node.host.is_on() && node.host.processes().is_empty());
     assert!(
-        exists(&node.data().join("postmaster.pid")),
+        exists(&node.data_dir().join("postmaster.pid")),
         "a power cut leaves the stale file behind"
     );
 
     node.start().await?;
-    let back = writer.wait_for_ack_after(cut, DEADLINE).await?;
-    assert_eq!(back.server, node.address);
+    let first_ack = writer.wait_for_ack_after(cut, DEADLINE).await?;
+    assert_eq!(first_ack.server, node.address);
     let history = writer.stop().await;
     let gap = history.longest_gap(cut);
     assert!(
-        gap.to == back.acked && gap.length() > back.acked.since(back.sent),
-        "{gap:?} should end with {back:?}"
+        gap.to == first_ack.acked && gap.length() > first_ack.acked.since(first_ack.sent),
+        "{gap:?} should end with {first_ack:?}"
     );
     let verdict = verify(node.address, &history).await?;
     assert!(verdict.is_clean(), "{verdict:?}");
@@ -63,7 +63,7 @@ async fn a_power_cut_ends_every_process_and_acknowledged_rows_survive_it() -> Re
 #[tokio::test]
 async fn a_row_that_vanishes_is_reported_as_lost() -> Result<()> {
     let lab = Lab::new()?;
-    let node = Plain::new(&lab, "n1").await?;
+    let node = PlainServer::new(&lab, "n1").await?;
     Writer::prepare(node.address).await?;
     let writer = Writer::start(
         Target::One(node.address),
@@ -87,22 +87,22 @@ async fn a_row_that_vanishes_is_reported_as_lost() -> Result<()> {
 #[tokio::test]
 async fn a_frozen_host_is_silent_until_thawed() -> Result<()> {
     let lab = Lab::new()?;
-    let node = Plain::new(&lab, "n1").await?;
+    let node = PlainServer::new(&lab, "n1").await?;
     Writer::prepare(node.address).await?;
     let writer = Writer::start(Target::Hosts(vec![node.address]), WriterOptions::default());
     writer.wait_for_acks(10, DEADLINE).await?;
     node.host.freeze()?;
     wait_until("every process is stopped", DEADLINE, || async {
         let processes = node.host.processes();
-        let awake: Vec<_> = processes
+        let running: Vec<_> = processes
             .iter()
             .filter(|p| p.state != 'T' && p.inner_pid != 1)
             .collect();
         // Init's helper is stopped too. Only init keeps running, so that a power cut can kill it.
-        if awake.is_empty() {
+        if running.is_empty() {
             Ok(())
         } else {
-            bail!("{awake:?}")
+            bail!("{running:?}")
         }
     })
     .await?;
@@ -115,9 +115,9 @@ async fn a_frozen_host_is_silent_until_thawed() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_warning_with_a_success_is_not_an_acknowledgement() -> Result<()> {
+async fn success_with_warning_is_not_an_acknowledgment() -> Result<()> {
     let lab = Lab::new()?;
-    let node = Plain::new(&lab, "n1").await?;
+    let node = PlainServer::new(&lab, "n1").await?;
     Writer::prepare(node.address).await?;
     // With no standby to confirm it, every commit waits until it is canceled, which then looks like success.
     sql::query(
@@ -136,12 +136,12 @@ async fn a_warning_with_a_success_is_not_an_acknowledgement() -> Result<()> {
         }
     })
     .await?;
-    let patient = WriterOptions {
+    let long_timeout = WriterOptions {
         clients: 1,
         statement: DEADLINE,
         ..Default::default()
     };
-    let writer = Writer::start(Target::One(node.address), patient);
+    let writer = Writer::start(Target::One(node.address), long_timeout);
     wait_until("a commit was waiting and was cancelled", DEADLINE, || async {
         let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         if sql::query(node.address, cancel).await?.is_empty() {
@@ -196,18 +196,18 @@ async fn signals_reach_the_program_itself() -> Result<()> {
 }
 
 #[tokio::test]
-async fn cuts_drop_what_they_say_and_heal() -> Result<()> {
+async fn network_cuts_drop_traffic_until_healed() -> Result<()> {
     let lab = Lab::with_hosts()?;
-    let a = Plain::new(&lab, "a").await?;
-    let b = Plain::new(&lab, "b").await?;
+    let a = PlainServer::new(&lab, "a").await?;
+    let b = PlainServer::new(&lab, "b").await?;
     let network = lab.network()?;
-    let ends = || Ok::<_, anyhow::Error>((a.host.end()?, b.host.end()?));
-    let reaches = |from: &Plain, to: &Plain| {
+    let endpoints = || Ok::<_, anyhow::Error>((a.host.endpoint()?, b.host.endpoint()?));
+    let reaches = |from: &PlainServer, to: &PlainServer| {
         let at = (to.address.ip().to_string(), to.address.port().to_string());
         let args = ["-h", &at.0, "-p", &at.1, "-t", "2"];
         from.run("pg_isready", &args).is_ok()
     };
-    let (end_a, end_b) = ends()?;
+    let (end_a, end_b) = endpoints()?;
     assert!(reaches(&a, &b) && reaches(&b, &a));
 
     network.cut(end_a.clone(), end_b.clone())?;
@@ -221,7 +221,7 @@ async fn cuts_drop_what_they_say_and_heal() -> Result<()> {
     network.heal()?;
     assert!(reaches(&a, &b) && reaches(&b, &a));
 
-    network.cut(end_a.clone(), lab::End::Any)?;
+    network.cut(end_a.clone(), lab::NetworkEndpoint::Any)?;
     assert!(!reaches(&a, &b));
     assert!(
         sql::value(a.address, "SELECT 1").await.is_err(),
@@ -233,21 +233,21 @@ async fn cuts_drop_what_they_say_and_heal() -> Result<()> {
     // A one-way cut drops the clients' packets to `a`. TCP fails in both directions, but UDP from `a` still arrives.
     let listener = std::net::UdpSocket::bind(("0.0.0.0", 0))?;
     listener.set_nonblocking(true)?;
-    network.cut_one_way(lab::End::Clients, end_a.clone())?;
-    let here = lab.our_address();
+    network.cut_one_way(lab::NetworkEndpoint::Clients, end_a.clone())?;
+    let client_address = lab.client_address();
     let to = format!(
-        "echo -n heard > /dev/udp/{here}/{}",
+        "echo -n heard > /dev/udp/{client_address}/{}",
         listener.local_addr()?.port()
     );
     a.host
         .output(&lab::OsUser::current()?, Path::new("/bin/bash"), &["-c", &to])?;
     let mut buffer = [0; 16];
-    let heard = wait_until("a is heard", DEADLINE, || {
-        let heard = listener.recv(&mut buffer).context("nothing yet");
-        async move { heard }
+    let received = wait_until("a is heard", DEADLINE, || {
+        let received = listener.recv(&mut buffer).context("nothing yet");
+        async move { received }
     })
     .await?;
-    assert_eq!(heard, "heard".len());
+    assert_eq!(received, "heard".len());
     assert!(
         sql::value(a.address, "SELECT 1").await.is_err(),
         "a cannot hear us"
@@ -258,16 +258,16 @@ async fn cuts_drop_what_they_say_and_heal() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_lossy_link_loses_a_part_and_a_slow_one_is_slow_until_healed() -> Result<()> {
+async fn packet_loss_and_rate_limit_apply_until_healed() -> Result<()> {
     // Few enough datagrams to fit into the socket's receive buffer.
     const SENT: usize = 200;
     let lab = Lab::with_hosts()?;
-    let a = Plain::new(&lab, "a").await?;
+    let a = PlainServer::new(&lab, "a").await?;
     let network = lab.network()?;
     let listener = std::net::UdpSocket::bind(("0.0.0.0", 0))?;
     listener.set_nonblocking(true)?;
-    let to = format!("/dev/udp/{}/{}", lab.our_address(), listener.local_addr()?.port());
-    let heard = |last: &str| -> Result<usize> {
+    let to = format!("/dev/udp/{}/{}", lab.client_address(), listener.local_addr()?.port());
+    let received = |last: &str| -> Result<usize> {
         let script = format!("for i in $(seq {SENT}); do echo -n x > {to}; done");
         let bash = Path::new("/bin/bash");
         a.host.output(&lab::OsUser::current()?, bash, &["-c", &script])?;
@@ -279,53 +279,53 @@ async fn a_lossy_link_loses_a_part_and_a_slow_one_is_slow_until_healed() -> Resu
         eprintln!("{last}: {count} of {SENT}");
         Ok(count)
     };
-    network.lose(a.host.end()?, lab::End::Any, 50)?;
-    let with_loss = heard("50 % loss")?;
+    network.drop_randomly(a.host.endpoint()?, lab::NetworkEndpoint::Any, 50)?;
+    let with_loss = received("50 % loss")?;
     assert!((SENT / 4..SENT * 3 / 4).contains(&with_loss), "{with_loss}");
     network.heal()?;
-    assert!(heard("healed")? > SENT * 3 / 4);
+    assert!(received("healed")? > SENT * 3 / 4);
 
     let long = format!("SELECT length('{}')", "x".repeat(1 << 20));
-    let answer = || tokio::time::timeout(Duration::from_secs(2), sql::value(a.address, &long));
-    network.shape(&a.host.end()?, lab::Shape::Rate { kbit: 50 })?;
-    assert!(answer().await.is_err(), "a megabyte takes minutes at this rate");
+    let query = || tokio::time::timeout(Duration::from_secs(2), sql::value(a.address, &long));
+    network.shape(&a.host.endpoint()?, lab::Shape::Rate { kbit: 50 })?;
+    assert!(query().await.is_err(), "a megabyte takes minutes at this rate");
     network.heal()?;
     assert_eq!(sql::value(a.address, &long).await?, "1048576");
     assert!(
         network
-            .shape(&lab::End::Any, lab::Shape::Delay { ms: 1 })
+            .shape(&lab::NetworkEndpoint::Any, lab::Shape::Delay { ms: 1 })
             .is_err()
     );
     Ok(())
 }
 
 #[tokio::test]
-async fn a_host_that_loses_power_is_silent_and_comes_back_at_its_address() -> Result<()> {
+async fn host_keeps_its_addresses_across_power_cycles() -> Result<()> {
     let lab = Lab::with_hosts()?;
-    let mut node = Plain::new(&lab, "n1").await?;
-    let hardware = |node: &Plain| -> Result<String> {
+    let mut node = PlainServer::new(&lab, "n1").await?;
+    let mac_address = |node: &PlainServer| -> Result<String> {
         let user = lab::OsUser::current()?;
-        let shown = node
+        let output = node
             .host
             .output(&user, Path::new("ip"), &["-o", "link", "show", "eth0"])?;
-        let address = shown.split("link/ether ").nth(1).context("an address")?;
+        let address = output.split("link/ether ").nth(1).context("an address")?;
         Ok(address.split(' ').next().unwrap_or_default().to_owned())
     };
-    let before = hardware(&node)?;
+    let before = mac_address(&node)?;
     node.host.power_off()?;
     assert!(sql::value(node.address, "SELECT 1").await.is_err());
     node.start().await?;
     assert_eq!(sql::value(node.address, "SELECT 1").await?, "1");
     // A new MAC address would leave the host unreachable for 30 s because of stale ARP entries.
-    assert_eq!(hardware(&node)?, before);
+    assert_eq!(mac_address(&node)?, before);
     Ok(())
 }
 
 #[tokio::test]
-async fn nothing_is_left_behind() -> Result<()> {
+async fn dropping_the_lab_removes_everything() -> Result<()> {
     let lab = Lab::with_hosts()?;
     let dir = lab.dir().to_owned();
-    let node = Plain::new(&lab, "n1").await?;
+    let node = PlainServer::new(&lab, "n1").await?;
     let processes = node.host.processes();
     let interface = lab.network()?.uplink().to_owned();
     assert!(exists(&PathBuf::from("/sys/class/net").join(&interface)));

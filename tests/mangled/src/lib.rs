@@ -36,7 +36,7 @@ impl Item for u8 {
 }
 
 /// Characters that are significant in common grammars.
-const SIGNS: &[char] = &[
+const SPECIAL_CHARS: &[char] = &[
     '\'',
     '"',
     '\\',
@@ -84,52 +84,52 @@ impl Item for char {
         char::from_u32(u32::from(*self) ^ (1 << (bit % 8))).unwrap_or('\u{fffd}')
     }
     fn any() -> BoxedStrategy<char> {
-        prop_oneof![prop::sample::select(SIGNS), any::<char>()].boxed()
+        prop_oneof![prop::sample::select(SPECIAL_CHARS), any::<char>()].boxed()
     }
 }
 
 fn fault<T: Item>() -> impl Strategy<Value = Fault<T>> {
-    let place = any::<Index>;
+    let position = any::<Index>;
     prop_oneof![
-        3 => (place(), 0..8_u32).prop_map(|(at, bit)| Fault::Flip { at, bit }),
-        1 => place().prop_map(|at| Fault::Cut { at }),
-        1 => (place(), place()).prop_map(|(from, to)| Fault::Drop { from, to }),
-        1 => (place(), place(), place()).prop_map(|(from, to, at)| Fault::Repeat { from, to, at }),
-        1 => (place(), place(), place()).prop_map(|(from, middle, to)| Fault::Swap { from, middle, to }),
-        2 => (place(), vec(T::any(), 1..12)).prop_map(|(at, items)| Fault::Insert { at, items }),
-        1 => (place(), place()).prop_map(|(from, to)| Fault::Blank { from, to }),
+        3 => (position(), 0..8_u32).prop_map(|(at, bit)| Fault::Flip { at, bit }),
+        1 => position().prop_map(|at| Fault::Cut { at }),
+        1 => (position(), position()).prop_map(|(from, to)| Fault::Drop { from, to }),
+        1 => (position(), position(), position()).prop_map(|(from, to, at)| Fault::Repeat { from, to, at }),
+        1 => (position(), position(), position()).prop_map(|(from, middle, to)| Fault::Swap { from, middle, to }),
+        2 => (position(), vec(T::any(), 1..12)).prop_map(|(at, items)| Fault::Insert { at, items }),
+        1 => (position(), position()).prop_map(|(from, to)| Fault::Blank { from, to }),
     ]
 }
 
 impl<T: Item> Fault<T> {
-    fn strike(&self, input: &mut Vec<T>) {
+    fn apply(&self, input: &mut Vec<T>) {
         let length = input.len();
         // The position after the last item is valid too.
-        let place = |at: &Index| at.index(length + 1);
+        let position = |at: &Index| at.index(length + 1);
         let span = |one: &Index, other: &Index| {
-            let (one, other) = (place(one), place(other));
+            let (one, other) = (position(one), position(other));
             one.min(other)..one.max(other)
         };
         match self {
             Fault::Flip { at, bit } => {
-                if let Some(item) = input.get_mut(place(at)) {
+                if let Some(item) = input.get_mut(position(at)) {
                     *item = item.flipped(*bit);
                 }
             }
-            Fault::Cut { at } => input.truncate(place(at)),
+            Fault::Cut { at } => input.truncate(position(at)),
             Fault::Drop { from, to } => drop(input.drain(span(from, to))),
             Fault::Repeat { from, to, at } => {
-                let again = input[span(from, to)].to_vec();
-                let at = place(at);
-                input.splice(at..at, again);
+                let repeated = input[span(from, to)].to_vec();
+                let at = position(at);
+                input.splice(at..at, repeated);
             }
             Fault::Swap { from, middle, to } => {
-                let mut places = [place(from), place(middle), place(to)];
-                places.sort_unstable();
-                input[places[0]..places[2]].rotate_left(places[1] - places[0]);
+                let mut positions = [position(from), position(middle), position(to)];
+                positions.sort_unstable();
+                input[positions[0]..positions[2]].rotate_left(positions[1] - positions[0]);
             }
             Fault::Insert { at, items } => {
-                let at = place(at);
+                let at = position(at);
                 input.splice(at..at, items.iter().cloned());
             }
             Fault::Blank { from, to } => input[span(from, to)].fill(T::BLANK),
@@ -137,11 +137,11 @@ impl<T: Item> Fault<T> {
     }
 }
 
-fn struck<T: Item>(valid: Vec<T>, faults: std::ops::Range<usize>) -> impl Strategy<Value = Vec<T>> {
+fn corrupted<T: Item>(valid: Vec<T>, faults: std::ops::Range<usize>) -> impl Strategy<Value = Vec<T>> {
     vec(fault::<T>(), faults).prop_map(move |faults| {
         let mut input = valid.clone();
         for fault in &faults {
-            fault.strike(&mut input);
+            fault.apply(&mut input);
         }
         input
     })
@@ -149,17 +149,17 @@ fn struck<T: Item>(valid: Vec<T>, faults: std::ops::Range<usize>) -> impl Strate
 
 /// Generates `valid` with one to four faults. Occasionally the result is unchanged.
 pub fn bytes(valid: &[u8]) -> impl Strategy<Value = Vec<u8>> + use<> {
-    struck(valid.to_vec(), 1..5)
+    corrupted(valid.to_vec(), 1..5)
 }
 
 /// Generates `valid` with one fault.
 pub fn bytes_once(valid: &[u8]) -> impl Strategy<Value = Vec<u8>> + use<> {
-    struck(valid.to_vec(), 1..2)
+    corrupted(valid.to_vec(), 1..2)
 }
 
 /// Generates `valid` with one to four character-level faults.
 pub fn text(valid: &str) -> impl Strategy<Value = String> + use<> {
-    struck(valid.chars().collect::<Vec<char>>(), 1..5).prop_map(String::from_iter)
+    corrupted(valid.chars().collect::<Vec<char>>(), 1..5).prop_map(String::from_iter)
 }
 
 /// Generates arbitrary text, biased toward syntactically significant characters.
@@ -167,12 +167,12 @@ pub fn any_text(length: std::ops::Range<usize>) -> impl Strategy<Value = String>
     vec(char::any(), length).prop_map(String::from_iter)
 }
 
-/// Returns a configuration with `usually` cases, for tests that are unusually slow or fast. `PROPTEST_CASES` scales the
+/// Returns a configuration with `default_cases` cases, for tests that are unusually slow or fast. `PROPTEST_CASES` scales the
 /// number proportionally.
 #[must_use]
-pub fn cases(usually: u32) -> ProptestConfig {
+pub fn cases(default_cases: u32) -> ProptestConfig {
     let config = ProptestConfig::default();
-    let cases = u64::from(config.cases) * u64::from(usually) / 256;
+    let cases = u64::from(config.cases) * u64::from(default_cases) / 256;
     ProptestConfig {
         cases: u32::try_from(cases.max(1)).unwrap_or(u32::MAX),
         ..config
@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn faults_strike_anything_without_a_panic(
+        fn corruption_never_panics(
             input in vec(any::<u8>(), 0..20).prop_flat_map(|valid| bytes(&valid)),
             text in any_text(0..20).prop_flat_map(|valid| text(&valid)),
         ) {
@@ -195,13 +195,13 @@ mod tests {
     }
 
     #[test]
-    fn most_mangled_input_differs_from_what_it_was() {
+    fn corruption_usually_changes_the_input() {
         let mut runner = proptest::test_runner::TestRunner::deterministic();
         let strategy = bytes(b"a valid input");
         let same = (0..1_000)
             .filter(|_| {
-                let drawn = strategy.new_tree(&mut runner).expect("a case").current();
-                drawn == b"a valid input"
+                let value = strategy.new_tree(&mut runner).expect("a case").current();
+                value == b"a valid input"
             })
             .count();
         assert!(same < 250, "{same} of 1000");

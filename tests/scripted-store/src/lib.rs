@@ -7,9 +7,9 @@
 
 #![forbid(unsafe_code)]
 
-mod answer;
+mod handler;
 
-use answer::answer;
+use handler::handle_request;
 use bytes::Bytes;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 
 /// The kind of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asked {
+pub enum Operation {
     Put,
     Get,
     Delete,
@@ -36,35 +36,35 @@ pub enum Asked {
 pub struct Call {
     /// The request's sequence number, starting at 0.
     pub number: u64,
-    pub asked: Asked,
+    pub operation: Operation,
     /// The object's key, or the prefix of a listing.
     pub key: String,
 }
 
 /// How the store handles a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum Behavior {
     /// Handles the request correctly.
     Serve,
     /// Does nothing and responds with this status, such as 500 or 503 (`SlowDown`).
     Refuse(u16),
     /// Performs the request, but responds with an error.
-    LoseAnswer,
+    LoseResponse,
     /// Performs the request after a delay.
-    Dawdle(Duration),
+    Delay(Duration),
     /// Never responds.
     Hang,
     /// Acknowledges a put without storing the object.
-    Forget,
+    DropWrite,
     /// Rejects a put as "already exists" without storing the object.
-    SayExists,
+    ClaimExists,
     /// Stores only the first half of a put.
     KeepHalf,
     /// Flips one bit in the response to a get.
     Corrupt,
 }
 
-type Script = dyn Fn(&Call) -> Act + Send + Sync;
+type Script = dyn Fn(&Call) -> Behavior + Send + Sync;
 
 pub(crate) struct Inner {
     objects: Mutex<BTreeMap<String, Bytes>>,
@@ -76,7 +76,7 @@ pub(crate) struct Inner {
 pub struct ScriptedStore {
     address: SocketAddr,
     inner: Arc<Inner>,
-    serving: JoinHandle<()>,
+    server_task: JoinHandle<()>,
 }
 
 impl ScriptedStore {
@@ -86,14 +86,14 @@ impl ScriptedStore {
         let address = listener.local_addr()?;
         let inner = Arc::new(Inner {
             objects: Mutex::default(),
-            script: Mutex::new(Arc::new(|_: &Call| Act::Serve)),
+            script: Mutex::new(Arc::new(|_: &Call| Behavior::Serve)),
             calls: AtomicU64::new(0),
         });
-        let serving = tokio::spawn(serve(listener, Arc::clone(&inner)));
+        let server_task = tokio::spawn(serve(listener, Arc::clone(&inner)));
         Ok(ScriptedStore {
             address,
             inner,
-            serving,
+            server_task,
         })
     }
 
@@ -104,13 +104,13 @@ impl ScriptedStore {
     }
 
     /// Sets the function that decides how subsequent requests are handled.
-    pub fn script(&self, script: impl Fn(&Call) -> Act + Send + Sync + 'static) {
+    pub fn script(&self, script: impl Fn(&Call) -> Behavior + Send + Sync + 'static) {
         *self.inner.script.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(script);
     }
 
     /// Handles all subsequent requests correctly.
-    pub fn behave(&self) {
-        self.script(|_| Act::Serve);
+    pub fn reset_script(&self) {
+        self.script(|_| Behavior::Serve);
     }
 
     /// Returns all keys in order, each prefixed with its bucket.
@@ -133,7 +133,7 @@ impl ScriptedStore {
 
 impl Drop for ScriptedStore {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.server_task.abort();
     }
 }
 
@@ -142,10 +142,10 @@ impl Inner {
         self.objects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn act(&self, asked: Asked, key: &str) -> Act {
+    pub(crate) fn behavior_for(&self, operation: Operation, key: &str) -> Behavior {
         let call = Call {
             number: self.calls.fetch_add(1, Ordering::Relaxed),
-            asked,
+            operation,
             key: key.to_owned(),
         };
         let script = Arc::clone(&self.script.lock().unwrap_or_else(PoisonError::into_inner));
@@ -161,7 +161,7 @@ async fn serve(listener: TcpListener, inner: Arc<Inner>) {
         connections.spawn(async move {
             let service = service_fn(move |request| {
                 let inner = Arc::clone(&inner);
-                async move { answer(&inner, request).await }
+                async move { handle_request(&inner, request).await }
             });
             // Ignore clients that disconnect.
             let _ = http1::Builder::new()

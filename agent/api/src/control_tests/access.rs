@@ -1,11 +1,11 @@
 //! Revocation, audit records and size limits, through a gRPC client.
 
-use super::rig::*;
+use super::fixture::*;
 use crate::control::ControlService;
-use crate::{Authorised, Visits, access, revocation};
-use agent_core::cluster::{Accesses, Granted};
+use crate::{Authorized, RequestState, access, revocation};
+use agent_core::cluster::{CredentialRegistry, IssuedCredential};
 use agent_core::time::WallTime;
-use agent_ports::links::Visitor;
+use agent_ports::connections::ClientIdentity;
 use proto::control as wire;
 use proto::control::control_client::ControlClient;
 use proto::control::control_server::ControlServer;
@@ -18,13 +18,13 @@ use tonic::codegen::{Service, http};
 use tonic::{Code, Request};
 use trust::{Caller, Role};
 
-type Client = ControlClient<Authorised<ControlServer<ControlService>>>;
+type Client = ControlClient<Authorized<ControlServer<ControlService>>>;
 
-fn connect() -> (Client, Arc<Visits>, TempDir) {
+fn connect() -> (Client, Arc<RequestState>, TempDir) {
     let directory = tempfile::tempdir().expect("a directory");
-    let visits = Arc::new(Visits::new(directory.path(), None));
-    let service = Authorised::new(rig().service.into_server(), &visits);
-    (ControlClient::new(service), visits, directory)
+    let request_state = Arc::new(RequestState::new(directory.path(), None));
+    let service = Authorized::new(control_fixture().service.into_server(), &request_state);
+    (ControlClient::new(service), request_state, directory)
 }
 
 fn ann(not_before_ms: Option<u64>) -> Caller {
@@ -39,24 +39,24 @@ fn ann(not_before_ms: Option<u64>) -> Caller {
 
 fn by_ann<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.extensions_mut().insert(Visitor {
+    request.extensions_mut().insert(ClientIdentity {
         caller: ann(None),
         from: "127.0.0.1:1".parse().expect("an address"),
     });
     request
 }
 
-fn revoked() -> Accesses {
-    Accesses {
+fn revoked() -> CredentialRegistry {
+    CredentialRegistry {
         revoked: [("ann".to_owned(), WallTime(7))].into(),
-        ..Accesses::default()
+        ..CredentialRegistry::default()
     }
 }
 
 /// Waits for the first record, whose write may outlast the request on a slow disk.
-async fn first_record(visits: &Arc<Visits>) -> wire::Visit {
+async fn first_record(request_state: &Arc<RequestState>) -> wire::Visit {
     for _ in 0..3_000 {
-        let audit = access::audit(visits, wire::GetAuditRequest::default()).await;
+        let audit = access::audit(request_state, wire::GetAuditRequest::default()).await;
         if let Some(record) = audit.expect("readable").visits.into_iter().next() {
             return record;
         }
@@ -67,7 +67,7 @@ async fn first_record(visits: &Arc<Visits>) -> wire::Visit {
 
 #[tokio::test(start_paused = true)]
 async fn revocation_ends_an_idle_stream() {
-    let (mut client, visits, _directory) = connect();
+    let (mut client, request_state, _directory) = connect();
     let opened = client
         .events(by_ann(wire::EventsRequest {
             from: 0,
@@ -75,15 +75,15 @@ async fn revocation_ends_an_idle_stream() {
         }))
         .await;
     let mut stream = opened.expect("a stream").into_inner();
-    visits.follow(&revoked());
-    refused(stream.message().await, Code::PermissionDenied, "access-revoked");
+    request_state.set_accesses(&revoked());
+    assert_rejected(stream.message().await, Code::PermissionDenied, "access-revoked");
 }
 
 #[test]
 fn an_external_certificate_needs_renewal_and_registration() {
     let mut accesses = revoked();
     assert!(revocation::is_revoked(&accesses, &ann(Some(8))));
-    let grant = Granted {
+    let grant = IssuedCredential {
         role: "operator".to_owned(),
         at: WallTime(9),
         until: WallTime(99),
@@ -100,7 +100,7 @@ fn an_impossible_name_is_refused() {
         name: name.to_owned(),
         ..Default::default()
     };
-    refused(
+    assert_rejected(
         access::change(&revoke("Ann"), true),
         Code::InvalidArgument,
         "no-such-access",
@@ -120,7 +120,7 @@ async fn oversized_text_is_refused() {
         })
     };
     for bytes in [limits::TEXT_BYTES + 1, 1 << 20] {
-        refused(
+        assert_rejected(
             client.pause(pause(bytes)).await,
             Code::InvalidArgument,
             "too-large",
@@ -131,17 +131,17 @@ async fn oversized_text_is_refused() {
 
 #[tokio::test]
 async fn a_denied_request_is_recorded_without_its_password() {
-    let (mut client, visits, _directory) = connect();
+    let (mut client, request_state, _directory) = connect();
     let follow = wire::DirectSiteRequest {
         follow: "host=db1 password=MARKER".to_owned(),
         ..Default::default()
     };
-    refused(
+    assert_rejected(
         client.direct_site(by_ann(follow)).await,
         Code::PermissionDenied,
         "not-allowed",
     );
-    let arguments = first_record(&visits).await.arguments;
+    let arguments = first_record(&request_state).await.arguments;
     assert!(
         arguments.contains("db1") && !arguments.contains("MARKER"),
         "{arguments}"
@@ -167,8 +167,8 @@ impl Service<http::Request<Body>> for Hung {
 
 #[tokio::test]
 async fn a_call_that_never_returns_is_recorded_with_its_arguments() {
-    let (_, visits, _directory) = connect();
-    let mut client = ControlClient::new(Authorised::new(Hung, &visits));
+    let (_, request_state, _directory) = connect();
+    let mut client = ControlClient::new(Authorized::new(Hung, &request_state));
     let failover = wire::FailoverRequest {
         request: "1".to_owned(),
         to: "n2".to_owned(),
@@ -176,7 +176,7 @@ async fn a_call_that_never_returns_is_recorded_with_its_arguments() {
     };
     let record = tokio::select! {
         _ = client.failover(by_ann(failover)) => panic!("the call returned"),
-        record = first_record(&visits) => record,
+        record = first_record(&request_state) => record,
     };
     assert_eq!(record.outcome, "started");
     for field in [r#""to":"n2""#, r#""accept_data_loss":true"#] {
@@ -186,17 +186,17 @@ async fn a_call_that_never_returns_is_recorded_with_its_arguments() {
 
 #[tokio::test]
 async fn a_check_of_a_long_commented_file_is_accepted_and_recorded() {
-    let (_, visits, _directory) = connect();
-    let mut client = ControlClient::new(Authorised::new(Hung, &visits));
+    let (_, request_state, _directory) = connect();
+    let mut client = ControlClient::new(Authorized::new(Hung, &request_state));
     let hba = format!("# {}\n", "a".repeat(150)).repeat(2_000);
     let mut check = by_ann(wire::CheckSettingsRequest {
         assignments: vec![assignment("postgres.hba", &hba)],
     });
-    let visitor = check.extensions_mut().get_mut::<Visitor>().expect("a visitor");
+    let visitor = check.extensions_mut().get_mut::<ClientIdentity>().expect("a visitor");
     visitor.caller.role = Role::Admin;
     let record = tokio::select! {
         result = client.check_settings(check) => panic!("{result:?}"),
-        record = first_record(&visits) => record,
+        record = first_record(&request_state) => record,
     };
     assert_eq!(record.outcome, "started");
     assert!(record.arguments.contains("postgres.hba"), "{record:?}");

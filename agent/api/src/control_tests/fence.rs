@@ -1,6 +1,6 @@
 //! Tests manual fencing, fence device tests, and the validation of settings against watchdog timeouts.
 
-use super::rig::{N1, N2, refused, rig};
+use super::fixture::{N1, N2, assert_rejected, control_fixture};
 use agent_core::view::{WatchdogReport, WatchdogState};
 use agent_ports::Consensus;
 use proto::control as wire;
@@ -17,19 +17,19 @@ fn fence(name: &str, even_primary: bool) -> Request<wire::FenceNodeRequest> {
 }
 
 #[tokio::test]
-async fn a_standby_is_fenced_and_unfenced_and_shown_so() {
-    let rig = rig();
+async fn fences_and_unfences_a_standby() {
+    let rig = control_fixture();
     let changed = rig.service.fence_node(fence("n2", false)).await.expect("fenced");
     assert!(changed.into_inner().changed);
     assert_eq!(rig.consensus.state().fenced[&N2].reason, "memory errors");
     let cluster = rig.service.get_cluster(Request::new(wire::GetClusterRequest {}));
     let cluster = cluster.await.expect("an answer").into_inner();
-    let shown = cluster
+    let member_status = cluster
         .members
         .iter()
         .find(|member| member.name == "n2")
         .expect("a member");
-    assert_eq!(shown.fenced.as_ref().expect("fenced").reason, "memory errors");
+    assert_eq!(member_status.fenced.as_ref().expect("fenced").reason, "memory errors");
     let unfence = |id: &str| {
         Request::new(wire::UnfenceNodeRequest {
             request: id.to_owned(),
@@ -43,17 +43,17 @@ async fn a_standby_is_fenced_and_unfenced_and_shown_so() {
 }
 
 #[tokio::test]
-async fn the_primary_is_fenced_only_where_that_was_said() {
-    let rig = rig();
-    let unsaid = rig.service.fence_node(fence("n1", false)).await;
-    refused(unsaid, Code::FailedPrecondition, "is-the-primary");
+async fn fencing_primary_requires_confirmation() {
+    let rig = control_fixture();
+    let unconfirmed = rig.service.fence_node(fence("n1", false)).await;
+    assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
     rig.service.fence_node(fence("n1", true)).await.expect("said");
     assert!(rig.consensus.state().fenced.contains_key(&N1));
 }
 
 #[tokio::test]
-async fn an_operators_word_counts_only_of_a_lost_primary() {
-    let rig = rig();
+async fn confirm_off_requires_unreachable_primary() {
+    let rig = control_fixture();
     let confirm = |name: &str| {
         Request::new(wire::ConfirmOffRequest {
             request: format!("c-{name}"),
@@ -61,20 +61,20 @@ async fn an_operators_word_counts_only_of_a_lost_primary() {
         })
     };
     let standby = rig.service.confirm_off(confirm("n2")).await;
-    refused(standby, Code::FailedPrecondition, "not-the-holder");
+    assert_rejected(standby, Code::FailedPrecondition, "not-the-holder");
     let alive = rig.service.confirm_off(confirm("n1")).await;
-    refused(alive, Code::FailedPrecondition, "it-is-on");
+    assert_rejected(alive, Code::FailedPrecondition, "it-is-on");
     rig.grant(N1, agent_core::cluster::Cause::Failover);
-    rig.silence(N1);
+    rig.make_report_stale(N1);
     rig.service
         .confirm_off(confirm("n1"))
         .await
         .expect("its word is taken");
     let state = rig.consensus.state();
-    assert_eq!(state.holder_off().expect("recorded").by, "an operator");
+    assert_eq!(state.holder_power_off_proof().expect("recorded").by, "an operator");
 }
 
-fn test(name: &str, off: bool, even_primary: bool) -> Request<wire::TestFenceRequest> {
+fn test_fence_request(name: &str, off: bool, even_primary: bool) -> Request<wire::TestFenceRequest> {
     Request::new(wire::TestFenceRequest {
         name: name.to_owned(),
         off,
@@ -83,28 +83,28 @@ fn test(name: &str, off: bool, even_primary: bool) -> Request<wire::TestFenceReq
 }
 
 #[tokio::test]
-async fn every_other_agent_is_asked_and_one_that_reaches_the_device_turns_off() {
-    let rig = rig();
-    let asked = rig.service.test_fence(test("n1", false, false)).await;
-    let asked = asked.expect("to ask does no harm").into_inner();
-    let who: Vec<&str> = asked.results.iter().map(|result| result.by.as_str()).collect();
-    assert_eq!(who, ["n2", "n3"]);
-    assert_eq!(asked.results[0].power, "on");
-    assert_eq!(asked.results[1].error, "no route");
-    assert_eq!(asked.turned_off, None);
-    let unsaid = rig.service.test_fence(test("n1", true, false)).await;
-    refused(unsaid, Code::FailedPrecondition, "is-the-primary");
-    let turned = rig.service.test_fence(test("n1", true, true)).await;
-    let turned = turned.expect("said").into_inner().turned_off.expect("done");
-    assert_eq!((turned.by.as_str(), turned.power.as_str()), ("n2", "off"));
-    let nobody = rig.service.test_fence(test("n2", true, false)).await;
-    let nobody = nobody.expect("asked").into_inner();
-    assert_eq!(nobody.turned_off, None, "n2 is the only one that reaches devices");
+async fn fence_test_queries_peers_and_powers_off() {
+    let rig = control_fixture();
+    let status_test = rig.service.test_fence(test_fence_request("n1", false, false)).await;
+    let status_test = status_test.expect("to ask does no harm").into_inner();
+    let agents: Vec<&str> = status_test.results.iter().map(|result| result.by.as_str()).collect();
+    assert_eq!(agents, ["n2", "n3"]);
+    assert_eq!(status_test.results[0].power, "on");
+    assert_eq!(status_test.results[1].error, "no route");
+    assert_eq!(status_test.turned_off, None);
+    let unconfirmed = rig.service.test_fence(test_fence_request("n1", true, false)).await;
+    assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
+    let power_off = rig.service.test_fence(test_fence_request("n1", true, true)).await;
+    let power_off = power_off.expect("said").into_inner().turned_off.expect("done");
+    assert_eq!((power_off.by.as_str(), power_off.power.as_str()), ("n2", "off"));
+    let no_peer = rig.service.test_fence(test_fence_request("n2", true, false)).await;
+    let no_peer = no_peer.expect("asked").into_inner();
+    assert_eq!(no_peer.turned_off, None, "n2 is the only one that reaches devices");
 }
 
 #[tokio::test]
-async fn settings_that_leave_a_required_watchdog_no_room_are_refused_with_the_arithmetic() {
-    let rig = rig();
+async fn rejects_timing_incompatible_with_required_watchdog() {
+    let rig = control_fixture();
     let with_watchdog = |required| {
         let mut reports = rig.overview.reports.lock().expect("no panic");
         let (_, report) = reports.get_mut(&N2).expect("a report");
@@ -151,5 +151,5 @@ async fn settings_that_leave_a_required_watchdog_no_room_are_refused_with_the_ar
         assignments: assignments.clone(),
     };
     let changed = rig.service.change_settings(Request::new(change)).await;
-    refused(changed, Code::InvalidArgument, "bad-settings");
+    assert_rejected(changed, Code::InvalidArgument, "bad-settings");
 }

@@ -2,7 +2,7 @@
 
 use crate::milliseconds;
 use agent_core::cluster::{ClusterState, ErrorClass, ProcedureKind, ProcedureRecord, WorkUnit};
-use agent_core::decide::cluster::FRESH;
+use agent_core::decide::cluster::REPORT_MAX_AGE;
 use agent_core::redact;
 use agent_core::time::WallTime;
 use agent_core::view::NodeReport;
@@ -18,7 +18,7 @@ pub(super) fn procedure(
     let view = overview.view();
     let node = status
         .executor
-        .filter(|node| overview.report_age(*node).is_some_and(|age| age <= FRESH));
+        .filter(|node| overview.report_age(*node).is_some_and(|age| age <= REPORT_MAX_AGE));
     let report = node
         .and_then(|node| view.reports.get(&node))
         .map(|(_, report)| &**report);

@@ -3,13 +3,13 @@
 mod describe;
 mod restart_plan;
 
-use crate::admit::earlier;
-use crate::{refusal, visibility};
+use crate::validate_request::previous_result;
+use crate::{errors, visibility};
 use agent_core::cluster::{
-    ClusterState, Command, PROCEDURE_LEVEL, ProcedureAct, ProcedureControl, ProcedureKind, ProcedureRecord,
+    ClusterState, Command, PROCEDURE_LEVEL, ProcedureCommand, ProcedureControl, ProcedureKind, ProcedureRecord,
 };
-use agent_ports::links::Visitor;
-use agent_ports::refusal::request_id;
+use agent_ports::connections::ClientIdentity;
+use agent_ports::grpc_error::request_id;
 use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, Overview};
 use proto::procedure as wire;
@@ -50,7 +50,7 @@ impl ProcedureService {
         selector: &wire::GetRequest,
     ) -> Result<(Arc<ClusterState>, ProcedureRecord), Status> {
         if (selector.id == 0) == selector.request.is_empty() {
-            return Err(refusal::invalid(
+            return Err(errors::invalid(
                 "bad-procedure",
                 "specify either a procedure ID or a request ID",
                 "",
@@ -68,12 +68,12 @@ impl ProcedureService {
         let state = self.consensus.state();
         match find(&state) {
             Some(record) => Ok((state, record)),
-            None if state.level < PROCEDURE_LEVEL => Err(refusal::conflict(
+            None if state.level < PROCEDURE_LEVEL => Err(errors::conflict(
                 "not-understood-by-all",
                 "not every agent supports procedures",
                 "Upgrade the agents that \"pgctl status\" lists as outdated.",
             )),
-            None => Err(refusal::refuse(
+            None => Err(errors::refuse(
                 Code::NotFound,
                 "no-such-procedure",
                 "the procedure does not exist, or its record was discarded",
@@ -92,7 +92,7 @@ impl ProcedureService {
         request: Request<wire::ControlRequest>,
         control: ProcedureControl,
     ) -> Result<Response<wire::Procedure>, Status> {
-        let is_admin = Visitor::is_admin(&request);
+        let is_admin = ClientIdentity::is_admin(&request);
         let wire::ControlRequest { request, id } = request.into_inner();
         let request = request_id(request)?;
         let selector = wire::GetRequest {
@@ -101,7 +101,7 @@ impl ProcedureService {
         };
         let (state, record) = self.find(&selector).await?;
         if needs_admin(record.key.kind) && !is_admin {
-            return Err(refusal::refuse(
+            return Err(errors::refuse(
                 Code::PermissionDenied,
                 "not-allowed",
                 format!(
@@ -111,8 +111,8 @@ impl ProcedureService {
                 "Ask an administrator to run the command.",
             ));
         }
-        if earlier(&state, &request)?.is_none() {
-            let act = Box::new(ProcedureAct::Control { id, control });
+        if previous_result(&state, &request)?.is_none() {
+            let act = Box::new(ProcedureCommand::Control { id, control });
             let command = Command::Procedure {
                 request: Some(request.clone()),
                 act,
@@ -121,7 +121,7 @@ impl ProcedureService {
             self.consensus
                 .propose(command, PROPOSE_WITHIN)
                 .await
-                .map_err(refusal::of_propose)?;
+                .map_err(errors::from_propose_error)?;
             let mut states = self.consensus.watch();
             let applied = states.wait_for(|state| state.requests.iter().any(|(seen, _)| *seen == request));
             let _ = timeout(APPLIED_WITHIN, applied).await;

@@ -1,6 +1,6 @@
 //! Selects the servers of a restart, from reports that reflect the current settings.
 
-use crate::{describe, refusal};
+use crate::{cluster_status, errors};
 use agent_core::cluster::{RestartCandidate, RestartPlan, RestartSelection};
 use agent_ports::{Consensus, Overview};
 use proto::control::Member;
@@ -22,7 +22,7 @@ pub(super) async fn plan(
     let started = Instant::now();
     loop {
         let waited = started.elapsed();
-        let mut members = describe::cluster(consensus, overview).members;
+        let mut members = cluster_status::cluster(consensus, overview).members;
         if members.is_empty() {
             return Err(Status::unavailable("this agent is starting up"));
         }
@@ -33,7 +33,7 @@ pub(super) async fn plan(
             .find(|name| !members.iter().any(|member| member.name == **name))
         {
             let message = format!("{name:?} is not a data node");
-            return Err(refusal::invalid(
+            return Err(errors::invalid(
                 "not-a-data-node",
                 message,
                 "Run \"pgctl list\".",

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Agents report four times a second. After this much silence, the previous agent of a node counts as stopped.
-const QUIET: Duration = Duration::from_secs(3);
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// Reports that keep arriving for this long come from a running agent, rather than from a delayed connection.
 const STILL_REPORTING: Duration = Duration::from_secs(9);
 
@@ -21,7 +21,7 @@ pub(super) enum Conflict {
 
 /// The identity and state that this agent's state directory claims.
 #[derive(Clone, Debug)]
-pub(super) struct Claim {
+pub(super) struct IdentityClaim {
     pub cluster_id: String,
     pub node_id: u64,
     pub start_id: u64,
@@ -48,7 +48,7 @@ pub(super) enum Verdict {
     Refuse(Conflict),
 }
 
-impl Claim {
+impl IdentityClaim {
     fn members<'a>(&self, replies: &'a Replies) -> impl Iterator<Item = &'a HelloReply> {
         let replies = replies.values();
         replies.filter(|reply| reply.cluster_id == self.cluster_id && reply.node_id != self.node_id)
@@ -97,7 +97,7 @@ impl Claim {
         }
         let recent = self.sightings(replies).find(|(_, sighting)| {
             let report = sighting.report.as_ref();
-            report.is_some_and(|it| Duration::from_millis(it.age_ms) < QUIET)
+            report.is_some_and(|it| Duration::from_millis(it.age_ms) < QUIET_PERIOD)
         });
         if let Some((_, sighting)) = recent.filter(|_| reporting_for >= STILL_REPORTING) {
             let address = sighting.peer.clone();
@@ -129,7 +129,7 @@ mod tests {
     };
 
     fn assess(start: Start, replies: &[(&str, HelloReply)], reporting_for_s: u64) -> Verdict {
-        let claim = Claim {
+        let claim = IdentityClaim {
             cluster_id: "c".into(),
             node_id: 1,
             start_id: 77,

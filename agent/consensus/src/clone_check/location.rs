@@ -2,7 +2,7 @@
 
 use crate::store::{self, OpenError};
 use agent_ports::durable;
-use agent_ports::sealed::{self, Sealed};
+use agent_ports::checksummed::{self, Checksummed};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::os::unix::fs::MetadataExt;
@@ -58,9 +58,9 @@ impl Location {
             source,
         })?;
         let Some(bytes) = bytes else { return Ok(None) };
-        let location = match sealed::open(&bytes) {
-            Sealed::Whole(text) => serde_json::from_str(text).map_err(|error| error.to_string()),
-            Sealed::Plain(_) | Sealed::Damaged => Err("checksum mismatch".to_owned()),
+        let location = match checksummed::decode(&bytes) {
+            Checksummed::Valid(text) => serde_json::from_str(text).map_err(|error| error.to_string()),
+            Checksummed::Plain(_) | Checksummed::Damaged => Err("checksum mismatch".to_owned()),
         };
         location.map(Some).map_err(|why| OpenError::Damaged {
             path: path(),
@@ -70,7 +70,7 @@ impl Location {
     }
 
     pub fn store(&self, state_dir: &Path) -> io::Result<()> {
-        let text = sealed::seal(&serde_json::to_string(self)?);
+        let text = checksummed::encode(&serde_json::to_string(self)?);
         durable::replace(&state_dir.join(FILE), text.as_bytes())
     }
 

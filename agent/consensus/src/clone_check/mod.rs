@@ -12,11 +12,11 @@ mod location;
 use crate::identity::Identity;
 use crate::node::{Node, wall_time};
 use crate::rpc::Change;
-use crate::startup::Room;
+use crate::startup::RpcContext;
 use crate::store::{self, OpenError};
 use agent_core::cluster::{ClusterState, Command};
 use agent_core::ids::NodeId;
-use assess::{Claim, Conflict, Replies, Verdict};
+use assess::{IdentityClaim, Conflict, Replies, Verdict};
 use location::{Location, Start};
 use proto::peer;
 use std::collections::BTreeSet;
@@ -61,25 +61,25 @@ impl CloneError {
 ///
 /// `state` includes the whole local log, which ends at `last_index`. `incarnation` is that of this start.
 pub(crate) async fn verify(
-    room: &Room,
+    context: &RpcContext,
     state: &ClusterState,
     last_index: u64,
     incarnation: u64,
 ) -> Result<(), CloneError> {
-    let directory = &room.config.state_dir;
+    let directory = &context.config.state_dir;
     let failed = |source: io::Error| OpenError::Io {
         what: "could not verify the location of state directory",
         path: directory.display().to_string(),
         source,
     };
     if let Some(reason) = store::read_file(directory, MARKER_FILE).map_err(failed)? {
-        return Err(refused(room, String::from_utf8_lossy(&reason).into_owned()));
+        return Err(refused(context, String::from_utf8_lossy(&reason).into_owned()));
     }
-    let here = Location::current(directory, &room.config.member.peer).map_err(failed)?;
+    let current = Location::current(directory, &context.config.member.peer).map_err(failed)?;
     let previous = Location::load(directory)?;
-    let start = here.start_after(previous.as_ref());
-    if let Some(identity) = room.card.get().filter(|_| start != Start::Restart) {
-        let mut claim = claim(room, &identity, state, last_index, incarnation.saturating_sub(1));
+    let start = current.start_after(previous.as_ref());
+    if let Some(identity) = context.identity_store.get().filter(|_| start != Start::Restart) {
+        let mut claim = claim(context, &identity, state, last_index, incarnation.saturating_sub(1));
         claim.addresses.extend(match &previous {
             Some(previous) => Some(previous.peer.clone()),
             None => state.members.get(&identity.node_id).map(|it| it.peer.clone()),
@@ -87,30 +87,30 @@ pub(crate) async fn verify(
         // An upgraded primary has no time to wait for members that are down.
         let members = match start {
             Start::Unrecorded => BTreeSet::new(),
-            _ => member_addresses(room, &identity, state),
+            _ => member_addresses(context, &identity, state),
         };
-        wait_for_verdict(room, &claim, start, &members).await?;
+        wait_for_verdict(context, &claim, start, &members).await?;
     }
-    if previous.as_ref() != Some(&here) {
-        here.store(directory).map_err(failed)?;
+    if previous.as_ref() != Some(&current) {
+        current.store(directory).map_err(failed)?;
     }
     Ok(())
 }
 
 async fn wait_for_verdict(
-    room: &Room,
-    claim: &Claim,
+    context: &RpcContext,
+    claim: &IdentityClaim,
     start: Start,
     members: &BTreeSet<String>,
 ) -> Result<(), CloneError> {
-    let name = &room.config.member.name;
+    let name = &context.config.member.name;
     let mut reporting_since: Option<Instant> = None;
     loop {
-        let replies = survey(room, claim, members).await;
+        let replies = query_agents(context, claim, members).await;
         let reporting_for = reporting_since.map(|since| since.elapsed()).unwrap_or_default();
         let reason = match claim.assess(start, &replies, reporting_for) {
             Verdict::Proceed => return Ok(()),
-            Verdict::Refuse(conflict) => return Err(refuse(room, claim, &replies, &conflict).await),
+            Verdict::Refuse(conflict) => return Err(refuse(context, claim, &replies, &conflict).await),
             Verdict::AwaitSilence => {
                 reporting_since.get_or_insert_with(Instant::now);
                 format!("another agent of node \"{name}\" was active recently; verifying that it has stopped")
@@ -123,14 +123,14 @@ async fn wait_for_verdict(
                 )
             }
         };
-        room.report(vec![reason]);
+        context.set_wait_reasons(vec![reason]);
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Returns once another copy has taken this running agent's place. That can happen if both start at the same moment,
 /// or if the copy starts while this agent is cut off. The Raft leader then stops contacting this agent.
-pub(crate) async fn watch(room: &Room, node: &Node, incarnation: u64) -> CloneError {
+pub(crate) async fn watch(context: &RpcContext, node: &Node, incarnation: u64) -> CloneError {
     loop {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         if node.is_in_contact() {
@@ -138,33 +138,33 @@ pub(crate) async fn watch(room: &Room, node: &Node, incarnation: u64) -> CloneEr
         }
         let state = node.view.state();
         // The log can grow during the survey, so its length proves nothing here.
-        let claim = claim(room, &node.identity, &state, u64::MAX, incarnation);
-        let replies = survey(room, &claim, &member_addresses(room, &node.identity, &state)).await;
+        let claim = claim(context, &node.identity, &state, u64::MAX, incarnation);
+        let replies = query_agents(context, &claim, &member_addresses(context, &node.identity, &state)).await;
         if let Some(conflict) = claim.conflict(&replies) {
-            return refuse(room, &claim, &replies, &conflict).await;
+            return refuse(context, &claim, &replies, &conflict).await;
         }
     }
 }
 
-fn claim(room: &Room, identity: &Identity, state: &ClusterState, last_index: u64, incarnation: u64) -> Claim {
-    Claim {
+fn claim(context: &RpcContext, identity: &Identity, state: &ClusterState, last_index: u64, incarnation: u64) -> IdentityClaim {
+    IdentityClaim {
         cluster_id: identity.cluster_id.clone(),
         node_id: identity.node_id.0,
-        start_id: room.config.start_id,
+        start_id: context.config.start_id,
         incarnation,
         last_index,
-        addresses: [room.config.member.peer.clone()].into(),
+        addresses: [context.config.member.peer.clone()].into(),
         members: match state.members.len() {
-            0 => room.members.len(),
+            0 => context.members.len(),
             known => known,
         },
     }
 }
 
 /// Includes the configured addresses, because the other members may have moved as well.
-fn member_addresses(room: &Room, identity: &Identity, state: &ClusterState) -> BTreeSet<String> {
+fn member_addresses(context: &RpcContext, identity: &Identity, state: &ClusterState) -> BTreeSet<String> {
     let known = state.members.values().map(|it| (&it.name, &it.peer));
-    let configured = room.members.iter().map(|it| (&it.name, &it.peer));
+    let configured = context.members.iter().map(|it| (&it.name, &it.peer));
     known
         .chain(configured)
         .filter(|(name, _)| **name != identity.name)
@@ -173,25 +173,25 @@ fn member_addresses(room: &Room, identity: &Identity, state: &ClusterState) -> B
 }
 
 /// Queries the members, this node's own addresses, and then any other address that the members have for this node.
-async fn survey(room: &Room, claim: &Claim, members: &BTreeSet<String>) -> Replies {
-    let asked: BTreeSet<String> = members.union(&claim.addresses).cloned().collect();
-    let mut replies = hello_all(room, &asked).await;
+async fn query_agents(context: &RpcContext, claim: &IdentityClaim, members: &BTreeSet<String>) -> Replies {
+    let addresses: BTreeSet<String> = members.union(&claim.addresses).cloned().collect();
+    let mut replies = hello_all(context, &addresses).await;
     let further: BTreeSet<String> = claim
         .sightings(&replies)
         .map(|(_, sighting)| sighting.peer.clone())
-        .filter(|address| !asked.contains(address))
+        .filter(|address| !addresses.contains(address))
         .collect();
-    replies.extend(hello_all(room, &further).await);
+    replies.extend(hello_all(context, &further).await);
     replies
 }
 
-async fn hello_all(room: &Room, addresses: &BTreeSet<String>) -> Replies {
+async fn hello_all(context: &RpcContext, addresses: &BTreeSet<String>) -> Replies {
     let calls = addresses.iter().map(|address| async move {
         let request = peer::HelloRequest {
-            cluster_name: room.config.cluster_name.clone(),
-            from: room.config.member.name.clone(),
+            cluster_name: context.config.cluster_name.clone(),
+            from: context.config.member.name.clone(),
         };
-        let reply = room.channels.hello(address, request, HELLO_TIMEOUT).await;
+        let reply = context.channels.hello(address, request, HELLO_TIMEOUT).await;
         Some((address.clone(), reply.ok()?))
     });
     futures::future::join_all(calls)
@@ -202,13 +202,13 @@ async fn hello_all(room: &Room, addresses: &BTreeSet<String>) -> Replies {
 }
 
 /// Marks the state directory and records a cluster event.
-async fn refuse(room: &Room, claim: &Claim, replies: &Replies, conflict: &Conflict) -> CloneError {
+async fn refuse(context: &RpcContext, claim: &IdentityClaim, replies: &Replies, conflict: &Conflict) -> CloneError {
     let reason = conflict.to_string();
-    let marker = room.config.state_dir.join(MARKER_FILE);
+    let marker = context.config.state_dir.join(MARKER_FILE);
     if let Err(error) = agent_ports::durable::replace(&marker, reason.as_bytes()) {
         tracing::error!(%error, "could not write file \"{}\"", marker.display());
     }
-    let member = &room.config.member;
+    let member = &context.config.member;
     let event = Command::Note {
         kind: "clone-refused".to_owned(),
         text: format!(
@@ -217,14 +217,14 @@ async fn refuse(room: &Room, claim: &Claim, replies: &Replies, conflict: &Confli
         ),
         at: wall_time(),
     };
-    if !record_event(room, claim, replies, event).await {
+    if !record_event(context, claim, replies, event).await {
         tracing::warn!("could not record the event \"clone-refused\": the Raft leader is not reachable");
     }
-    refused(room, reason)
+    refused(context, reason)
 }
 
 /// Offers the event to each agent that replied. Only the Raft leader accepts it.
-async fn record_event(room: &Room, claim: &Claim, replies: &Replies, event: Command) -> bool {
+async fn record_event(context: &RpcContext, claim: &IdentityClaim, replies: &Replies, event: Command) -> bool {
     let change = Change::Propose(Box::new(event)).to_message();
     let agents = replies
         .iter()
@@ -241,7 +241,7 @@ async fn record_event(room: &Room, claim: &Claim, replies: &Replies, event: Comm
             deadline_ms: u64::try_from(EVENT_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
             change: Some(change.clone()),
         };
-        let forward = room.channels.call(address, EVENT_TIMEOUT, |mut peer| async move {
+        let forward = context.channels.call(address, EVENT_TIMEOUT, |mut peer| async move {
             peer.forward(request).await
         });
         if let Ok(Some(peer::forward_reply::Outcome::Applied(_))) = forward.await.map(|reply| reply.outcome) {
@@ -251,10 +251,10 @@ async fn record_event(room: &Room, claim: &Claim, replies: &Replies, event: Comm
     false
 }
 
-fn refused(room: &Room, reason: String) -> CloneError {
+fn refused(context: &RpcContext, reason: String) -> CloneError {
     CloneError::Refused {
-        directory: room.config.state_dir.display().to_string(),
-        name: room.config.member.name.clone(),
+        directory: context.config.state_dir.display().to_string(),
+        name: context.config.member.name.clone(),
         reason,
     }
 }

@@ -1,8 +1,8 @@
 //! The in-memory content of the Raft log, and its conversion from and to the records of the log file.
 
-use super::frame::{self, At, BadHeader, HEADER_LEN};
+use super::frame::{self, FrameRead, BadHeader, HEADER_LEN};
 use super::{LOG_FILE, OpenError};
-use crate::too_old::TooOld;
+use crate::version_check::TooOld;
 use crate::types::{Entry, LogId, Vote};
 use crate::wire::{self, WireError};
 use prost::Message;
@@ -23,16 +23,16 @@ pub struct LogContent {
 }
 
 /// The reason why a record with a valid checksum cannot be applied.
-enum Unfit {
+enum RecordError {
     Damaged(String),
     TooOld(TooOld),
 }
 
-impl From<WireError> for Unfit {
-    fn from(error: WireError) -> Unfit {
+impl From<WireError> for RecordError {
+    fn from(error: WireError) -> RecordError {
         match error {
-            WireError::TooOld(what) => Unfit::TooOld(what),
-            WireError::Missing(_) | WireError::Unreadable { .. } => Unfit::Damaged(error.to_string()),
+            WireError::TooOld(what) => RecordError::TooOld(what),
+            WireError::Missing(_) | WireError::Unreadable { .. } => RecordError::Damaged(error.to_string()),
         }
     }
 }
@@ -71,9 +71,9 @@ impl LogContent {
         let mut content = LogContent::default();
         let mut offset = HEADER_LEN;
         loop {
-            match frame::look(bytes, offset) {
-                At::End => return Ok((content, offset)),
-                At::Torn => {
+            match frame::read_frame(bytes, offset) {
+                FrameRead::End => return Ok((content, offset)),
+                FrameRead::Torn => {
                     tracing::warn!(
                         file = LOG_FILE,
                         offset,
@@ -83,14 +83,14 @@ impl LogContent {
                     );
                     return Ok((content, offset));
                 }
-                At::Damaged(why) => return Err(damaged(offset, why)),
-                At::Frame { contents, next } => {
+                FrameRead::Damaged(why) => return Err(damaged(offset, why)),
+                FrameRead::Frame { contents, next } => {
                     let batch =
                         peer::Batch::decode(contents).map_err(|error| damaged(offset, &error.to_string()))?;
                     for record in batch.records {
-                        content.take(record).map_err(|unfit| match unfit {
-                            Unfit::Damaged(why) => damaged(offset, &why),
-                            Unfit::TooOld(what) => OpenError::TooOld {
+                        content.apply_record(record).map_err(|record_error| match record_error {
+                            RecordError::Damaged(why) => damaged(offset, &why),
+                            RecordError::TooOld(what) => OpenError::TooOld {
                                 path: path.to_owned(),
                                 what,
                             },
@@ -112,26 +112,26 @@ impl LogContent {
         peer::Batch { records }
     }
 
-    fn take(&mut self, record: peer::Record) -> Result<(), Unfit> {
+    fn apply_record(&mut self, record: peer::Record) -> Result<(), RecordError> {
         let Some(record) = record.record else {
-            return Err(Unfit::TooOld(TooOld::new("a record of an unknown type")));
+            return Err(RecordError::TooOld(TooOld::new("a record of an unknown type")));
         };
         match record {
-            record::Record::Vote(vote) => self.vote = Some(wire::vote_in(vote)?),
-            record::Record::Committed(id) => self.committed = Some(wire::log_id_in(id)?),
+            record::Record::Vote(vote) => self.vote = Some(wire::decode_vote(vote)?),
+            record::Record::Committed(id) => self.committed = Some(wire::decode_log_id(id)?),
             record::Record::Truncate(at) => {
-                let last = at.last.map(wire::log_id_in).transpose()?;
+                let last = at.last.map(wire::decode_log_id).transpose()?;
                 self.truncate_after(last);
             }
             record::Record::Purged(id) => {
-                self.purge(wire::log_id_in(id)?);
+                self.purge(wire::decode_log_id(id)?);
                 let first = self.entries.first_key_value().map(|(index, _)| *index);
                 if first.is_some_and(|first| id.index.checked_add(1) != Some(first)) {
                     let why = format!("the entries do not follow entry {}, which was purged", id.index);
-                    return Err(Unfit::Damaged(why));
+                    return Err(RecordError::Damaged(why));
                 }
             }
-            record::Record::Entry(entry) => self.put(wire::entry_in(entry)?).map_err(Unfit::Damaged)?,
+            record::Record::Entry(entry) => self.put(wire::decode_entry(entry)?).map_err(RecordError::Damaged)?,
         }
         Ok(())
     }
@@ -139,11 +139,11 @@ impl LogContent {
     /// Appends an entry after the last one, or replaces an existing one.
     pub(super) fn put(&mut self, entry: Entry) -> Result<(), String> {
         let index = entry.log_id.index;
-        let fits = match self.last() {
+        let is_in_sequence = match self.last() {
             None => true,
             Some(last) => last.index.checked_add(1) == Some(index) || self.entries.contains_key(&index),
         };
-        if !fits {
+        if !is_in_sequence {
             return Err(format!("entry {index} is out of sequence"));
         }
         self.entries.insert(index, entry);
@@ -165,24 +165,24 @@ impl LogContent {
 
 pub(super) fn vote_record(vote: &Vote) -> peer::Record {
     peer::Record {
-        record: Some(record::Record::Vote(wire::vote_out(vote))),
+        record: Some(record::Record::Vote(wire::encode_vote(vote))),
     }
 }
 
 pub(super) fn entry_record(entry: &Entry) -> peer::Record {
     peer::Record {
-        record: Some(record::Record::Entry(wire::entry_out(entry))),
+        record: Some(record::Record::Entry(wire::encode_entry(entry))),
     }
 }
 
 pub(super) fn committed_record(id: &LogId) -> peer::Record {
     peer::Record {
-        record: Some(record::Record::Committed(wire::log_id_out(id))),
+        record: Some(record::Record::Committed(wire::encode_log_id(id))),
     }
 }
 
 pub(super) fn truncate_record(last: Option<&LogId>) -> peer::Record {
-    let last = last.map(wire::log_id_out);
+    let last = last.map(wire::encode_log_id);
     peer::Record {
         record: Some(record::Record::Truncate(peer::Truncation { last })),
     }
@@ -190,6 +190,6 @@ pub(super) fn truncate_record(last: Option<&LogId>) -> peer::Record {
 
 fn purged_record(id: &LogId) -> peer::Record {
     peer::Record {
-        record: Some(record::Record::Purged(wire::log_id_out(id))),
+        record: Some(record::Record::Purged(wire::encode_log_id(id))),
     }
 }

@@ -55,7 +55,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Returns the log file's bytes, and its content after each durable write.
-fn written(steps: &[Step]) -> (Vec<u8>, Vec<LogContent>) {
+fn write_log(steps: &[Step]) -> (Vec<u8>, Vec<LogContent>) {
     let mut bytes = frame::header(MAGIC).to_vec();
     let mut stages = vec![LogContent::default()];
     for step in steps {
@@ -111,10 +111,10 @@ fn put(content: &mut LogContent, index: u64, payload: Payload) -> peer::Record {
     record
 }
 
-fn says_the_way_back(error: &OpenError, path: &str) -> bool {
-    let told = error.to_string();
-    let way = told.contains(RECOVERY) || matches!(error, OpenError::Newer { .. } | OpenError::TooOld { .. });
-    told.contains(path) && way
+fn has_recovery_hint(error: &OpenError, path: &str) -> bool {
+    let message = error.to_string();
+    let has_hint = message.contains(RECOVERY) || matches!(error, OpenError::Newer { .. } | OpenError::TooOld { .. });
+    message.contains(path) && has_hint
 }
 
 /// Generates records that pgctl would never write, with numbers from their whole range.
@@ -155,7 +155,7 @@ fn any_record() -> impl Strategy<Value = peer::Record> {
 }
 
 /// Returns whether the indexes are consecutive, starting after `purged`.
-fn is_without_a_gap(content: &LogContent) -> bool {
+fn is_contiguous(content: &LogContent) -> bool {
     let indices: Vec<u64> = content.entries.keys().copied().collect();
     let follows = indices.windows(2).all(|pair| pair[0] + 1 == pair[1]);
     let starts = match (content.purged, indices.first()) {
@@ -168,7 +168,7 @@ fn is_without_a_gap(content: &LogContent) -> bool {
 /// Returns the contents of the leading valid frames.
 fn frames(bytes: &[u8]) -> Vec<&[u8]> {
     let (mut at, mut found) = (frame::HEADER_LEN, Vec::new());
-    while let frame::At::Frame { contents, next } = frame::look(bytes, at) {
+    while let frame::FrameRead::Frame { contents, next } = frame::read_frame(bytes, at) {
         found.push(contents);
         at = next;
     }
@@ -177,40 +177,40 @@ fn frames(bytes: &[u8]) -> Vec<&[u8]> {
 
 proptest! {
     #[test]
-    fn a_mangled_log_is_refused_or_read_up_to_some_write_and_never_as_anything_else(
-        (whole, stages, found) in vec(step(), 0..12).prop_flat_map(|steps| {
-            let (bytes, stages) = written(&steps);
+    fn corrupted_log_is_rejected_or_read_as_a_prefix(
+        (intact, stages, found) in vec(step(), 0..12).prop_flat_map(|steps| {
+            let (bytes, stages) = write_log(&steps);
             (Just(bytes.clone()), Just(stages), mangled::bytes(&bytes))
         }),
     ) {
-        let (content, length) = LogContent::read(&whole, PATH).expect("sound");
-        prop_assert_eq!((&content, length), (stages.last().expect("the first"), whole.len()));
+        let (content, length) = LogContent::read(&intact, PATH).expect("sound");
+        prop_assert_eq!((&content, length), (stages.last().expect("the first"), intact.len()));
         // Skip cases that remove or duplicate exactly one frame. No disk does that, and all checksums would stay valid.
-        let (own, left) = (frames(&whole), frames(&found));
-        prop_assume!(own.starts_with(&left) || left.iter().any(|frame| !own.contains(frame)));
+        let (written_frames, remaining_frames) = (frames(&intact), frames(&found));
+        prop_assume!(written_frames.starts_with(&remaining_frames) || remaining_frames.iter().any(|frame| !written_frames.contains(frame)));
         match LogContent::read(&found, PATH) {
-            Ok((content, sound)) => {
+            Ok((content, valid_len)) => {
                 prop_assert!(stages.contains(&content), "{:?} was never written", content);
-                prop_assert!(sound <= found.len() && whole.starts_with(&found[..sound]));
+                prop_assert!(valid_len <= found.len() && intact.starts_with(&found[..valid_len]));
             }
-            Err(error) => prop_assert!(says_the_way_back(&error, PATH), "{}", error),
+            Err(error) => prop_assert!(has_recovery_hint(&error, PATH), "{}", error),
         }
     }
 
     #[test]
-    fn rubbish_is_no_log_with_or_without_a_header(
-        rubbish in vec(any::<u8>(), 0..600),
+    fn garbage_is_never_read_as_entries(
+        garbage in vec(any::<u8>(), 0..600),
         with_header in any::<bool>(),
     ) {
-        let bytes = if with_header { [frame::header(MAGIC).as_slice(), &rubbish].concat() } else { rubbish };
+        let bytes = if with_header { [frame::header(MAGIC).as_slice(), &garbage].concat() } else { garbage };
         match LogContent::read(&bytes, PATH) {
             Ok((content, _)) => prop_assert_eq!(content, LogContent::default()),
-            Err(error) => prop_assert!(says_the_way_back(&error, PATH), "{}", error),
+            Err(error) => prop_assert!(has_recovery_hint(&error, PATH), "{}", error),
         }
     }
 
     #[test]
-    fn records_with_any_numbers_under_right_checksums_leave_a_log_without_a_gap(
+    fn arbitrary_records_never_yield_a_gap(
         batches in vec(vec(any_record(), 1..4), 1..5),
     ) {
         let mut bytes = frame::header(MAGIC).to_vec();
@@ -218,16 +218,16 @@ proptest! {
             bytes.extend(frame::frame(&peer::Batch { records }.encode_to_vec()).expect("fits"));
         }
         match LogContent::read(&bytes, PATH) {
-            Ok((content, _)) => prop_assert!(is_without_a_gap(&content), "{:?}", content),
-            Err(error) => prop_assert!(says_the_way_back(&error, PATH), "{}", error),
+            Ok((content, _)) => prop_assert!(is_contiguous(&content), "{:?}", content),
+            Err(error) => prop_assert!(has_recovery_hint(&error, PATH), "{}", error),
         }
     }
 
     #[test]
-    fn mangled_records_under_right_checksums_are_read_or_refused(
+    fn corrupted_records_with_valid_checksums_are_read_or_rejected(
         contents in vec(step(), 1..6).prop_flat_map(|steps| {
-            let (bytes, _) = written(&steps);
-            let frame::At::Frame { contents, .. } = frame::look(&bytes, frame::HEADER_LEN) else {
+            let (bytes, _) = write_log(&steps);
+            let frame::FrameRead::Frame { contents, .. } = frame::read_frame(&bytes, frame::HEADER_LEN) else {
                 return mangled::bytes(&[]);
             };
             mangled::bytes(contents)
@@ -236,13 +236,13 @@ proptest! {
         let mut bytes = frame::header(MAGIC).to_vec();
         bytes.extend(frame::frame(&contents).unwrap_or_default());
         match LogContent::read(&bytes, PATH) {
-            Ok((content, _)) => prop_assert!(is_without_a_gap(&content)),
-            Err(error) => prop_assert!(says_the_way_back(&error, PATH), "{}", error),
+            Ok((content, _)) => prop_assert!(is_contiguous(&content)),
+            Err(error) => prop_assert!(has_recovery_hint(&error, PATH), "{}", error),
         }
     }
 
     #[test]
-    fn a_mangled_snapshot_is_the_one_that_was_written_or_refused(
+    fn corrupted_snapshot_is_unchanged_or_rejected(
         (snapshot, found) in vec(any::<u8>(), 0..900).prop_flat_map(|state| {
             let snapshot = Snapshot {
                 meta: SnapshotMeta {
@@ -257,7 +257,7 @@ proptest! {
     ) {
         match snapshot_file::read(&found, "state/raft.snapshot") {
             Ok(read) => prop_assert!((&read.meta, &read.snapshot) == (&snapshot.meta, &snapshot.snapshot)),
-            Err(error) => prop_assert!(says_the_way_back(&error, "state/raft.snapshot"), "{}", error),
+            Err(error) => prop_assert!(has_recovery_hint(&error, "state/raft.snapshot"), "{}", error),
         }
     }
 }

@@ -24,7 +24,7 @@ pub trait Directory: Send + 'static {
     fn open_to_append(&mut self, name: &str) -> io::Result<Box<dyn AppendFile>>;
 
     /// Returns the file's path for use in messages.
-    fn show(&self, name: &str) -> String;
+    fn display_path(&self, name: &str) -> String;
 }
 
 /// An append-only file.
@@ -33,7 +33,7 @@ pub trait AppendFile: Send {
     ///
     /// # Errors
     /// After an error, the file may or may not be truncated.
-    fn cut(&mut self, len: u64) -> io::Result<()>;
+    fn truncate(&mut self, len: u64) -> io::Result<()>;
     /// Appends `bytes`, which are not durable before [`AppendFile::sync`].
     ///
     /// # Errors
@@ -119,7 +119,7 @@ impl Directory for StateDir {
         Ok(Box::new(RealFile(file)))
     }
 
-    fn show(&self, name: &str) -> String {
+    fn display_path(&self, name: &str) -> String {
         self.path.join(name).display().to_string()
     }
 }
@@ -136,7 +136,7 @@ pub fn read(directory: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
 struct RealFile(File);
 
 impl AppendFile for RealFile {
-    fn cut(&mut self, len: u64) -> io::Result<()> {
+    fn truncate(&mut self, len: u64) -> io::Result<()> {
         self.0.set_len(len)?;
         self.0.sync_all()
     }
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_agent_on_the_same_directory_is_refused_and_told_who_has_it() {
+    fn second_agent_is_rejected_with_holder_pid() {
         let dir = tempfile::tempdir().expect("temp dir");
         let first = StateDir::open(dir.path()).expect("first");
         let error = StateDir::open(dir.path()).expect_err("locked");
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_file_has_the_new_contents_and_nothing_is_left_beside_it() {
+    fn replace_leaves_no_temporary_file() {
         let dir = tempfile::tempdir().expect("temp dir");
         let mut state = StateDir::open(dir.path()).expect("open");
         assert_eq!(state.read("f").expect("read"), None);

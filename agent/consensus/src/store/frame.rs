@@ -5,11 +5,11 @@ pub const HEADER_LEN: usize = 16;
 /// The format that this agent writes, and the newest that it reads.
 pub const FORMAT: u8 = 1;
 
-const FRAME_HEAD: usize = 12;
+const FRAME_HEADER_LEN: usize = 12;
 /// The maximum frame length, far more than the whole replicated state. A greater length means damage.
-const FRAME_MAX: usize = 256 << 20;
+const MAX_FRAME_LEN: usize = 256 << 20;
 /// The unit that a disk writes atomically.
-const SECTOR: usize = 512;
+const SECTOR_LEN: usize = 512;
 
 /// Builds the header for the file type `magic`.
 pub fn header(magic: [u8; 8]) -> [u8; HEADER_LEN] {
@@ -47,11 +47,11 @@ pub fn check_header(bytes: &[u8], magic: [u8; 8]) -> Result<(), BadHeader> {
 
 /// Encodes `contents` as a frame. Returns `None` if they are empty or too long.
 pub fn frame(contents: &[u8]) -> Option<Vec<u8>> {
-    if contents.is_empty() || contents.len() > FRAME_MAX {
+    if contents.is_empty() || contents.len() > MAX_FRAME_LEN {
         return None;
     }
     let length = u32::try_from(contents.len()).ok()?;
-    let mut frame = Vec::with_capacity(FRAME_HEAD + contents.len());
+    let mut frame = Vec::with_capacity(FRAME_HEADER_LEN + contents.len());
     frame.extend_from_slice(&length.to_le_bytes());
     frame.extend_from_slice(&crc32c::crc32c(contents).to_le_bytes());
     let head_crc = crc32c::crc32c(&frame);
@@ -62,7 +62,7 @@ pub fn frame(contents: &[u8]) -> Option<Vec<u8>> {
 
 /// The result of reading a frame at one offset.
 #[derive(Debug, PartialEq, Eq)]
-pub enum At<'a> {
+pub enum FrameRead<'a> {
     /// A valid frame. The following one begins at `next`.
     Frame { contents: &'a [u8], next: usize },
     /// The end of the file.
@@ -74,62 +74,62 @@ pub enum At<'a> {
 }
 
 /// Reads the frame at `offset` of the file content `bytes`.
-pub fn look(bytes: &[u8], offset: usize) -> At<'_> {
+pub fn read_frame(bytes: &[u8], offset: usize) -> FrameRead<'_> {
     let rest = &bytes[offset.min(bytes.len())..];
     if rest.is_empty() {
-        return At::End;
+        return FrameRead::End;
     }
-    match whole_frame(rest) {
-        Ok(contents) => At::Frame {
+    match parse_frame(rest) {
+        Ok(contents) => FrameRead::Frame {
             contents,
-            next: offset + FRAME_HEAD + contents.len(),
+            next: offset + FRAME_HEADER_LEN + contents.len(),
         },
-        Err(flaw) => {
+        Err(error) => {
             // Only the last frame can be torn. A valid frame after a bad one was written later, so the bad one had been
             // durable.
-            if (1..rest.len()).any(|ahead| whole_frame(&rest[ahead..]).is_ok()) {
-                return At::Damaged("invalid record is followed by valid records");
+            if (1..rest.len()).any(|ahead| parse_frame(&rest[ahead..]).is_ok()) {
+                return FrameRead::Damaged("invalid record is followed by valid records");
             }
-            match flaw {
-                Flaw::CutShort => At::Torn,
-                _ if has_unwritten_sector(rest, offset) => At::Torn,
-                Flaw::Head => At::Damaged("record header checksum mismatch"),
-                Flaw::Contents => At::Damaged("record checksum mismatch"),
+            match error {
+                FrameError::Truncated => FrameRead::Torn,
+                _ if has_unwritten_sector(rest, offset) => FrameRead::Torn,
+                FrameError::BadHeaderChecksum => FrameRead::Damaged("record header checksum mismatch"),
+                FrameError::BadContentChecksum => FrameRead::Damaged("record checksum mismatch"),
             }
         }
     }
 }
 
-enum Flaw {
+enum FrameError {
     /// The file ends inside the frame.
-    CutShort,
-    Head,
-    Contents,
+    Truncated,
+    BadHeaderChecksum,
+    BadContentChecksum,
 }
 
-fn whole_frame(bytes: &[u8]) -> Result<&[u8], Flaw> {
-    let Some(head) = bytes.get(..FRAME_HEAD) else {
-        return Err(Flaw::CutShort);
+fn parse_frame(bytes: &[u8]) -> Result<&[u8], FrameError> {
+    let Some(head) = bytes.get(..FRAME_HEADER_LEN) else {
+        return Err(FrameError::Truncated);
     };
-    let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-    let length = word(0) as usize;
-    if length == 0 || length > FRAME_MAX || crc32c::crc32c(&head[..8]) != word(8) {
-        return Err(Flaw::Head);
+    let u32_at = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
+    let length = u32_at(0) as usize;
+    if length == 0 || length > MAX_FRAME_LEN || crc32c::crc32c(&head[..8]) != u32_at(8) {
+        return Err(FrameError::BadHeaderChecksum);
     }
-    match bytes.get(FRAME_HEAD..FRAME_HEAD + length) {
-        None => Err(Flaw::CutShort),
-        Some(contents) if crc32c::crc32c(contents) == word(4) => Ok(contents),
-        Some(_) => Err(Flaw::Contents),
+    match bytes.get(FRAME_HEADER_LEN..FRAME_HEADER_LEN + length) {
+        None => Err(FrameError::Truncated),
+        Some(contents) if crc32c::crc32c(contents) == u32_at(4) => Ok(contents),
+        Some(_) => Err(FrameError::BadContentChecksum),
     }
 }
 
 /// Returns whether the part of `rest` within any one disk sector is all zeros. The file had then grown before that
 /// sector was written.
 fn has_unwritten_sector(rest: &[u8], offset: usize) -> bool {
-    let first = (SECTOR - offset % SECTOR).min(rest.len());
+    let first = (SECTOR_LEN - offset % SECTOR_LEN).min(rest.len());
     let (head, tail) = rest.split_at(first);
     std::iter::once(head)
-        .chain(tail.chunks(SECTOR))
+        .chain(tail.chunks(SECTOR_LEN))
         .any(|part| part.iter().all(|byte| *byte == 0))
 }
 
@@ -149,11 +149,11 @@ mod tests {
         (bytes, starts)
     }
 
-    fn walk(bytes: &[u8]) -> (usize, At<'_>) {
+    fn count_frames(bytes: &[u8]) -> (usize, FrameRead<'_>) {
         let (mut offset, mut frames) = (HEADER_LEN, 0);
         loop {
-            match look(bytes, offset) {
-                At::Frame { next, .. } => (offset, frames) = (next, frames + 1),
+            match read_frame(bytes, offset) {
+                FrameRead::Frame { next, .. } => (offset, frames) = (next, frames + 1),
                 end => return (frames, end),
             }
         }
@@ -163,25 +163,25 @@ mod tests {
     fn frames_are_read_back_in_order() {
         let (bytes, starts) = file(&[b"one", &[7; 3000], b"three"]);
         assert_eq!(
-            look(&bytes, starts[0]),
-            At::Frame {
+            read_frame(&bytes, starts[0]),
+            FrameRead::Frame {
                 contents: b"one",
                 next: starts[1]
             }
         );
-        assert_eq!(walk(&bytes), (3, At::End));
+        assert_eq!(count_frames(&bytes), (3, FrameRead::End));
     }
 
     #[test]
-    fn a_file_that_ends_anywhere_inside_its_last_frame_is_torn_there() {
+    fn truncated_last_frame_is_torn() {
         let (bytes, starts) = file(&[b"one", b"two", &[9; 700]]);
         for len in starts[2] + 1..bytes.len() {
-            assert_eq!(walk(&bytes[..len]), (2, At::Torn), "cut at {len}");
+            assert_eq!(count_frames(&bytes[..len]), (2, FrameRead::Torn), "cut at {len}");
         }
     }
 
     #[test]
-    fn sectors_that_were_never_written_are_a_torn_frame() {
+    fn unwritten_sectors_are_a_torn_frame() {
         let (bytes, starts) = file(&[b"one", &[9; 3000]]);
         for from in [starts[1], 512, 1024] {
             for to in [1024, 2048, bytes.len()] {
@@ -190,7 +190,7 @@ mod tests {
                 }
                 let mut torn = bytes.clone();
                 torn[from..to].fill(0);
-                assert_eq!(walk(&torn), (1, At::Torn), "zeros from {from} to {to}");
+                assert_eq!(count_frames(&torn), (1, FrameRead::Torn), "zeros from {from} to {to}");
             }
         }
     }
@@ -203,7 +203,7 @@ mod tests {
                 let mut flipped = bytes.clone();
                 flipped[at] ^= 1 << bit;
                 assert!(
-                    matches!(walk(&flipped).1, At::Damaged(_)),
+                    matches!(count_frames(&flipped).1, FrameRead::Damaged(_)),
                     "bit {bit} of byte {at}"
                 );
             }
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_checked_byte_by_byte_and_a_newer_format_is_named() {
+    fn detects_damaged_header_and_newer_format() {
         let good = header(MAGIC);
         assert_eq!(check_header(&good, MAGIC), Ok(()));
         for at in 0..HEADER_LEN {
@@ -234,10 +234,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_empty_or_absurdly_long_is_no_frame() {
+    fn rejects_empty_frame() {
         assert_eq!(frame(b""), None);
         let mut head = 0_u32.to_le_bytes().to_vec();
         head.extend([0; 8]);
-        assert!(whole_frame(&head).is_err());
+        assert!(parse_frame(&head).is_err());
     }
 }

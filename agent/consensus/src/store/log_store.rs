@@ -4,7 +4,7 @@ use super::content::{self, LogContent};
 use super::directory::Directory;
 use super::worker::{DiskHealth, DiskJobs, DiskWorker, Task, lock};
 use super::{LOG_FILE, OpenError, SNAPSHOT_FILE, frame, snapshot_file};
-use crate::types::{Entry, HouseTypes, LogId, Snapshot, Vote};
+use crate::types::{Entry, PgctlRaftTypes, LogId, Snapshot, Vote};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use std::fmt::Debug;
 use std::io;
@@ -29,7 +29,7 @@ impl LogStore {
         mut directory: Box<dyn Directory>,
         may_create: bool,
     ) -> Result<(LogStore, DiskWorker, Option<Snapshot>), OpenError> {
-        let (log, snapshots) = (directory.show(LOG_FILE), directory.show(SNAPSHOT_FILE));
+        let (log, snapshots) = (directory.display_path(LOG_FILE), directory.display_path(SNAPSHOT_FILE));
         let failed = |what, path: &str| {
             let path = path.to_owned();
             move |source| OpenError::Io { what, path, source }
@@ -62,7 +62,7 @@ impl LogStore {
                 header
             }
         };
-        let (content, sound) = LogContent::read(&bytes, &log)?;
+        let (content, valid_len) = LogContent::read(&bytes, &log)?;
         let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         if content.purged > covered {
             return Err(incomplete(
@@ -73,8 +73,8 @@ impl LogStore {
         let mut file = directory
             .open_to_append(LOG_FILE)
             .map_err(failed("could not open", &log))?;
-        if sound < bytes.len() {
-            file.cut(sound as u64)
+        if valid_len < bytes.len() {
+            file.truncate(valid_len as u64)
                 .map_err(failed("could not truncate an incomplete record in", &log))?;
         }
         // The previous agent may have been killed between a write and its fsync. This agent acts on the data that it
@@ -132,7 +132,7 @@ impl LogStore {
     }
 }
 
-impl<C: HouseTypes> RaftLogReader<C> for LogStore {
+impl<C: PgctlRaftTypes> RaftLogReader<C> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
@@ -164,7 +164,7 @@ fn is_empty(bounds: &(std::ops::Bound<u64>, std::ops::Bound<u64>)) -> bool {
     }
 }
 
-impl<C: HouseTypes> RaftLogStorage<C> for LogStore {
+impl<C: PgctlRaftTypes> RaftLogStorage<C> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<C>> {

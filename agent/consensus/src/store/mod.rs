@@ -28,7 +28,7 @@ pub use directory::{AppendFile, Directory, StateDir};
 pub use log_store::LogStore;
 pub use worker::{DiskHealth, DiskJobs, DiskWorker};
 
-use super::too_old::TooOld;
+use super::version_check::TooOld;
 use std::io;
 use std::path::PathBuf;
 

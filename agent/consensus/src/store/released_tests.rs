@@ -1,9 +1,9 @@
 //! Raft files written by released agents (`agent/tests/released`) are read completely and written back unchanged.
 
 use super::content::LogContent;
-use super::frame::{self, At, HEADER_LEN};
+use super::frame::{self, FrameRead, HEADER_LEN};
 use super::{LOG_FILE, SNAPSHOT_FILE, snapshot_file};
-use crate::types::{Payload, core_id};
+use crate::types::{Payload, to_node_id};
 use crate::wire;
 use agent_core::cluster::ClusterState;
 use prost::Message;
@@ -30,7 +30,7 @@ fn json(bytes: &[u8]) -> Value {
 /// Returns the raw commands in a log file.
 fn commands(log: &[u8]) -> Vec<Vec<u8>> {
     let (mut found, mut offset) = (Vec::new(), HEADER_LEN);
-    while let At::Frame { contents, next } = frame::look(log, offset) {
+    while let FrameRead::Frame { contents, next } = frame::read_frame(log, offset) {
         for record in Batch::decode(contents).expect("a batch").records {
             if let Some(record::Record::Entry(entry)) = record.record
                 && let Some(entry::Payload::Command(command)) = entry.payload
@@ -44,7 +44,7 @@ fn commands(log: &[u8]) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn every_command_of_a_released_log_is_read_and_nothing_of_it_is_lost() {
+fn released_logs_round_trip() {
     RELEASES.into_iter().for_each(check_log);
 }
 
@@ -53,11 +53,11 @@ fn check_log(release: &str) {
     let commands = commands(&log);
     assert!(commands.len() > 10, "only {}", commands.len());
     for command in &commands {
-        let read = wire::command_in(command).expect("it is understood");
+        let read = wire::decode_command(command).expect("it is understood");
         assert_eq!(json(&wire::to_json(&read)), json(command));
     }
-    let (content, sound) = LogContent::read(&log, LOG_FILE).expect("it is whole");
-    assert_eq!((sound, content.purged), (log.len(), None));
+    let (content, valid_len) = LogContent::read(&log, LOG_FILE).expect("it is whole");
+    assert_eq!((valid_len, content.purged), (log.len(), None));
 
     let mut state = ClusterState::default();
     for (index, entry) in content.entries {
@@ -67,25 +67,25 @@ fn check_log(release: &str) {
             Payload::Membership(membership) => {
                 let sets = membership.get_joint_config().iter();
                 let sets: Vec<_> = sets
-                    .map(|set| set.iter().copied().map(core_id).collect())
+                    .map(|set| set.iter().copied().map(to_node_id).collect())
                     .collect();
                 state.apply_voters(index, &sets);
             }
         }
     }
-    let told = json(&fixture(release, "status.json"));
-    assert_eq!(told["epoch"], state.epoch.0);
-    assert_eq!(told["timeline"], state.timeline.0);
+    let expected = json(&fixture(release, "status.json"));
+    assert_eq!(expected["epoch"], state.epoch.0);
+    assert_eq!(expected["timeline"], state.timeline.0);
     assert_eq!(
-        told["holder"],
+        expected["holder"],
         state.holder.map(|node| state.name_of(node)).expect("a holder")
     );
-    assert_eq!(told["cluster_id"], state.cluster_id);
+    assert_eq!(expected["cluster_id"], state.cluster_id);
     assert_eq!(
-        told["history"].as_array().map(Vec::len),
+        expected["history"].as_array().map(Vec::len),
         Some(state.history.len())
     );
-    for (told, record) in told["history"]
+    for (expected, record) in expected["history"]
         .as_array()
         .into_iter()
         .flatten()
@@ -98,19 +98,19 @@ fn check_log(release: &str) {
                 .map(|check| check.split_once(':').expect("an id").0.to_owned())
                 .collect()
         };
-        let released: Vec<String> = serde_json::from_value(told["proof"].clone()).expect("a list of checks");
+        let released: Vec<String> = serde_json::from_value(expected["proof"].clone()).expect("a list of checks");
         assert_eq!(ids(&released), ids(&record.proof));
     }
 }
 
 #[test]
-fn the_state_in_a_released_snapshot_is_read_and_would_be_written_again_the_same() {
+fn released_snapshots_round_trip() {
     RELEASES.into_iter().for_each(check_snapshot);
 }
 
 fn check_snapshot(release: &str) {
     let snapshot = snapshot_file::read(&fixture(release, SNAPSHOT_FILE), SNAPSHOT_FILE).expect("it is whole");
-    let state = wire::state_in(&snapshot.snapshot).expect("it is understood");
+    let state = wire::decode_state(&snapshot.snapshot).expect("it is understood");
     assert!(state.epoch.0 > 1 && state.members.len() == 3);
     assert_eq!(json(&wire::to_json(&state)), json(&snapshot.snapshot));
 }

@@ -1,6 +1,6 @@
 //! The format of the snapshot file. A node keeps only one snapshot.
 
-use super::frame::{self, At, BadHeader, HEADER_LEN};
+use super::frame::{self, FrameRead, BadHeader, HEADER_LEN};
 use super::{OpenError, SNAPSHOT_FILE};
 use crate::types::Snapshot;
 use crate::wire;
@@ -13,7 +13,7 @@ const MAGIC: [u8; 8] = *b"pgctlsnp";
 
 /// Encodes `snapshot` as the content of the file.
 pub(super) fn write(snapshot: &Snapshot) -> io::Result<Vec<u8>> {
-    let message = wire::snapshot_out(snapshot).encode_to_vec();
+    let message = wire::encode_snapshot(snapshot).encode_to_vec();
     let frame = frame::frame(&message).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::FileTooLarge,
@@ -40,16 +40,16 @@ pub(super) fn read(bytes: &[u8], path: &str) -> Result<Snapshot, OpenError> {
             known: frame::FORMAT,
         },
     })?;
-    match frame::look(bytes, HEADER_LEN) {
-        At::Frame { contents, next } if next == bytes.len() => peer::Snapshot::decode(contents)
+    match frame::read_frame(bytes, HEADER_LEN) {
+        FrameRead::Frame { contents, next } if next == bytes.len() => peer::Snapshot::decode(contents)
             .map_err(|error| error.to_string())
-            .and_then(|message| wire::snapshot_in(message).map_err(|error| error.to_string()))
+            .and_then(|message| wire::decode_snapshot(message).map_err(|error| error.to_string()))
             .map_err(|why| damaged(HEADER_LEN, why)),
-        At::Frame { next, .. } => Err(damaged(
+        FrameRead::Frame { next, .. } => Err(damaged(
             next,
             format!("unexpected data after the snapshot in {SNAPSHOT_FILE}"),
         )),
-        At::Damaged(why) => Err(damaged(HEADER_LEN, why.to_owned())),
-        At::End | At::Torn => Err(damaged(HEADER_LEN, "unexpected end of file".to_owned())),
+        FrameRead::Damaged(why) => Err(damaged(HEADER_LEN, why.to_owned())),
+        FrameRead::End | FrameRead::Torn => Err(damaged(HEADER_LEN, "unexpected end of file".to_owned())),
     }
 }

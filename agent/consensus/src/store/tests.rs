@@ -81,14 +81,14 @@ impl StoreBuilder<RaftTypes, LogStore, StateMachine, tempfile::TempDir> for InTe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openrafts_own_suite_for_stores_passes() {
+async fn passes_openraft_storage_suite() {
     Suite::<RaftTypes, LogStore, StateMachine, InTempDir, tempfile::TempDir>::test_all(InTempDir)
         .await
         .expect("the suite passes");
 }
 
 #[tokio::test]
-async fn all_that_was_acknowledged_is_there_after_a_restart() {
+async fn acknowledged_writes_survive_restart() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut store, _) = open_at(dir.path()).expect("opens");
     save_vote(&mut store, vote(2)).await.expect("vote");
@@ -110,7 +110,7 @@ async fn all_that_was_acknowledged_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_purged_log_is_shorter_on_disk_and_complete_after_a_restart() {
+async fn purge_shrinks_log_and_survives_restart() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut store, _) = open_at(dir.path()).expect("opens");
     save_vote(&mut store, vote(1)).await.expect("vote");
@@ -120,7 +120,7 @@ async fn a_purged_log_is_shorter_on_disk_and_complete_after_a_restart() {
     let long = std::fs::metadata(dir.path().join(LOG_FILE)).expect("log").len();
     store
         .jobs()
-        .keep_snapshot(snapshot_upto(log_id(1, 489)))
+        .store_snapshot(snapshot_upto(log_id(1, 489)))
         .await
         .expect("snapshot");
     purge(&mut store, log_id(1, 489)).await.expect("purge");
@@ -144,12 +144,12 @@ async fn an_older_snapshot_never_replaces_a_newer_one() {
     let (store, _) = open_at(dir.path()).expect("opens");
     store
         .jobs()
-        .keep_snapshot(snapshot_upto(log_id(2, 9)))
+        .store_snapshot(snapshot_upto(log_id(2, 9)))
         .await
         .expect("snapshot");
     store
         .jobs()
-        .keep_snapshot(snapshot_upto(log_id(1, 5)))
+        .store_snapshot(snapshot_upto(log_id(1, 5)))
         .await
         .expect("nothing to do");
     store.jobs().close().await;
@@ -161,7 +161,7 @@ async fn an_older_snapshot_never_replaces_a_newer_one() {
 }
 
 #[tokio::test]
-async fn a_log_without_its_snapshot_is_refused_and_says_how_to_recover() {
+async fn missing_snapshot_is_rejected_with_recovery_hint() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut store, _) = open_at(dir.path()).expect("opens");
     append(&mut store, (0..9).map(|index| note(1, index)).collect())
@@ -169,7 +169,7 @@ async fn a_log_without_its_snapshot_is_refused_and_says_how_to_recover() {
         .expect("append");
     store
         .jobs()
-        .keep_snapshot(snapshot_upto(log_id(1, 5)))
+        .store_snapshot(snapshot_upto(log_id(1, 5)))
         .await
         .expect("snapshot");
     purge(&mut store, log_id(1, 5)).await.expect("purge");
@@ -196,10 +196,10 @@ fn snapshot_upto(last: LogId) -> Snapshot {
 
 /// An in-memory directory that can inject a failure, and tracks which data would survive a crash.
 #[derive(Clone, Default)]
-struct Memory(Arc<Mutex<Files>>);
+struct MemoryDirectory(Arc<Mutex<MemoryFiles>>);
 
 #[derive(Default)]
-struct Files {
+struct MemoryFiles {
     files: BTreeMap<String, Vec<u8>>,
     /// The synced length of the log.
     durable: usize,
@@ -209,8 +209,8 @@ struct Files {
     fail_at: Option<(usize, io::ErrorKind)>,
 }
 
-impl Memory {
-    fn change<T>(&self, change: impl FnOnce(&mut Files) -> T) -> io::Result<T> {
+impl MemoryDirectory {
+    fn change<T>(&self, change: impl FnOnce(&mut MemoryFiles) -> T) -> io::Result<T> {
         let mut files = self.0.lock().expect("no panic");
         files.calls += 1;
         match files.fail_at {
@@ -219,23 +219,23 @@ impl Memory {
         }
     }
 
-    fn after_a_crash(&self) -> Memory {
+    fn after_a_crash(&self) -> MemoryDirectory {
         let files = self.0.lock().expect("no panic");
         let mut kept = files.files.clone();
         kept.get_mut(LOG_FILE).expect("a log").truncate(files.durable);
-        Memory(Arc::new(Mutex::new(Files {
+        MemoryDirectory(Arc::new(Mutex::new(MemoryFiles {
             files: kept,
             durable: files.durable,
-            ..Files::default()
+            ..MemoryFiles::default()
         })))
     }
 
-    fn with_log(bytes: &[u8]) -> Memory {
+    fn with_log(bytes: &[u8]) -> MemoryDirectory {
         let files = BTreeMap::from([(LOG_FILE.to_owned(), bytes.to_vec())]);
-        Memory(Arc::new(Mutex::new(Files {
+        MemoryDirectory(Arc::new(Mutex::new(MemoryFiles {
             files,
             durable: bytes.len(),
-            ..Files::default()
+            ..MemoryFiles::default()
         })))
     }
 
@@ -250,7 +250,7 @@ impl Memory {
     }
 }
 
-impl Directory for Memory {
+impl Directory for MemoryDirectory {
     fn read(&mut self, name: &str) -> io::Result<Option<Vec<u8>>> {
         Ok(self.0.lock().expect("no panic").files.get(name).cloned())
     }
@@ -265,13 +265,13 @@ impl Directory for Memory {
     fn open_to_append(&mut self, _name: &str) -> io::Result<Box<dyn AppendFile>> {
         Ok(Box::new(self.clone()))
     }
-    fn show(&self, name: &str) -> String {
+    fn display_path(&self, name: &str) -> String {
         format!("memory/{name}")
     }
 }
 
-impl AppendFile for Memory {
-    fn cut(&mut self, len: u64) -> io::Result<()> {
+impl AppendFile for MemoryDirectory {
+    fn truncate(&mut self, len: u64) -> io::Result<()> {
         self.change(|files| {
             let log = files.files.get_mut(LOG_FILE).expect("a log");
             log.truncate(usize::try_from(len).expect("small"));
@@ -288,7 +288,7 @@ impl AppendFile for Memory {
             .fail_at
             .is_some_and(|(at, _)| at == next);
         let written = if half { &bytes[..bytes.len() / 2] } else { bytes };
-        let log = |files: &mut Files| {
+        let log = |files: &mut MemoryFiles| {
             files
                 .files
                 .get_mut(LOG_FILE)
@@ -309,7 +309,7 @@ impl AppendFile for Memory {
     }
 }
 
-impl Memory {
+impl MemoryDirectory {
     fn calls(&self) -> usize {
         self.0.lock().map(|files| files.calls).unwrap_or_default()
     }
@@ -317,7 +317,7 @@ impl Memory {
 
 /// Writes every kind of record, and returns the log's bytes and content after each step.
 async fn history() -> Vec<(Vec<u8>, LogContent)> {
-    let memory = Memory::default();
+    let memory = MemoryDirectory::default();
     let mut store = memory.open().expect("opens");
     let mut steps = vec![(memory.log(), store.content())];
     for step in 0..7 {
@@ -341,7 +341,7 @@ async fn history() -> Vec<(Vec<u8>, LogContent)> {
 
 #[tokio::test]
 async fn the_commit_index_is_durable_before_an_entry_is_applied() {
-    let memory = Memory::default();
+    let memory = MemoryDirectory::default();
     let mut store = memory.open().expect("opens");
     let (mut machine, view) = StateMachine::new(None, store.jobs()).expect("empty");
     append(&mut store, vec![note(1, 0), note(1, 1)])
@@ -361,22 +361,22 @@ async fn the_commit_index_is_durable_before_an_entry_is_applied() {
 #[tokio::test]
 async fn records_that_a_killed_agent_did_not_fsync_are_durable_once_read() {
     let (log, content) = history().await.pop().expect("steps");
-    let memory = Memory::with_log(&log);
+    let memory = MemoryDirectory::with_log(&log);
     memory.0.lock().expect("no panic").durable = HEADER_LEN;
     memory.open().expect("opens");
     assert_eq!(memory.after_a_crash().open().expect("opens").content(), content);
 }
 
 #[tokio::test]
-async fn a_log_cut_at_any_byte_opens_with_all_that_was_durable_before_the_cut() {
+async fn log_truncated_anywhere_keeps_durable_prefix() {
     let steps = history().await;
-    let (whole, _) = steps.last().expect("steps");
-    for len in HEADER_LEN..=whole.len() {
+    let (complete, _) = steps.last().expect("steps");
+    for len in HEADER_LEN..=complete.len() {
         let (durable, content) = steps
             .iter()
             .rfind(|(bytes, _)| bytes.len() <= len)
             .expect("the header");
-        let memory = Memory::with_log(&whole[..len]);
+        let memory = MemoryDirectory::with_log(&complete[..len]);
         let store = memory
             .open()
             .unwrap_or_else(|error| panic!("cut at {len}: {error}"));
@@ -390,7 +390,7 @@ async fn a_log_cut_at_any_byte_opens_with_all_that_was_durable_before_the_cut() 
     for len in 0..HEADER_LEN {
         assert!(
             matches!(
-                Memory::with_log(&whole[..len]).open(),
+                MemoryDirectory::with_log(&complete[..len]).open(),
                 Err(OpenError::Damaged { .. })
             ),
             "cut at {len}"
@@ -399,31 +399,31 @@ async fn a_log_cut_at_any_byte_opens_with_all_that_was_durable_before_the_cut() 
 }
 
 #[tokio::test]
-async fn a_log_with_any_byte_flipped_is_refused_and_says_how_to_recover() {
+async fn flipped_byte_is_rejected_with_recovery_hint() {
     let steps = history().await;
-    let (whole, _) = steps.last().expect("steps");
-    for at in 0..whole.len() {
+    let (complete, _) = steps.last().expect("steps");
+    for at in 0..complete.len() {
         for mask in [0x01, 0x80, 0xff] {
-            let mut bytes = whole.clone();
+            let mut bytes = complete.clone();
             bytes[at] ^= mask;
-            let error = Memory::with_log(&bytes)
+            let error = MemoryDirectory::with_log(&bytes)
                 .open()
                 .err()
                 .unwrap_or_else(|| panic!("byte {at} ^ {mask:#x}"));
-            let told = error.to_string();
+            let message = error.to_string();
             assert!(
-                told.contains("memory/raft.log") && told.contains(RECOVERY),
-                "byte {at} ^ {mask:#x}: {told}"
+                message.contains("memory/raft.log") && message.contains(RECOVERY),
+                "byte {at} ^ {mask:#x}: {message}"
             );
         }
     }
 }
 
 #[tokio::test]
-async fn a_torn_tail_is_followed_by_new_records_and_not_by_rubbish() {
+async fn appends_after_torn_tail_are_readable() {
     let steps = history().await;
-    let (whole, _) = steps.last().expect("steps");
-    let memory = Memory::with_log(&whole[..whole.len() - 3]);
+    let (complete, _) = steps.last().expect("steps");
+    let memory = MemoryDirectory::with_log(&complete[..complete.len() - 3]);
     let mut store = memory.open().expect("opens");
     append(&mut store, vec![note(3, 4)]).await.expect("append");
     assert_eq!(
@@ -439,7 +439,7 @@ async fn append_next(store: &mut LogStore) -> Result<(), String> {
 
 /// Writes votes, entries, snapshots and purges until a call fails. Returns the acknowledged content, and whether a call
 /// failed.
-async fn run_until_failure(memory: &Memory) -> (LogContent, bool) {
+async fn run_until_failure(memory: &MemoryDirectory) -> (LogContent, bool) {
     let mut store = memory.open().expect("opens");
     let mut acknowledged = store.content();
     for step in 0..40_u64 {
@@ -447,7 +447,7 @@ async fn run_until_failure(memory: &Memory) -> (LogContent, bool) {
             0 => save_vote(&mut store, vote(step + 1)).await.is_ok(),
             3 if step > 8 => {
                 let last = log_id(1, step / 4 - 2);
-                store.jobs().keep_snapshot(snapshot_upto(last)).await.is_ok()
+                store.jobs().store_snapshot(snapshot_upto(last)).await.is_ok()
                     && purge(&mut store, last).await.is_ok()
             }
             _ => append_next(&mut store).await.is_ok(),
@@ -467,19 +467,19 @@ async fn run_until_failure(memory: &Memory) -> (LogContent, bool) {
 }
 
 #[tokio::test]
-async fn whichever_call_fails_the_store_dies_and_a_restart_finds_all_that_was_acknowledged() {
-    let counting = Memory::default();
+async fn any_failed_call_stops_store_without_losing_acknowledged_data() {
+    let counting = MemoryDirectory::default();
     run_until_failure(&counting).await;
     let calls = counting.calls();
     assert!(calls > 60, "{calls}");
     // The first two calls create and fsync the file, so the store cannot open if they fail.
     for fail_at in 3..=calls {
         for kind in [io::ErrorKind::StorageFull, io::ErrorKind::Other] {
-            let memory = Memory::default();
+            let memory = MemoryDirectory::default();
             memory.0.lock().expect("no panic").fail_at = Some((fail_at, kind));
             let (acknowledged, failed) = run_until_failure(&memory).await;
             assert!(failed, "call {fail_at}");
-            for after in [memory.after_a_crash(), Memory::with_all(&memory)] {
+            for after in [memory.after_a_crash(), MemoryDirectory::after_process_kill(&memory)] {
                 let (store, ..) = LogStore::open(Box::new(after), true)
                     .unwrap_or_else(|error| panic!("call {fail_at}: {error}"));
                 let found = store.content();
@@ -503,20 +503,20 @@ async fn whichever_call_fails_the_store_dies_and_a_restart_finds_all_that_was_ac
     }
 }
 
-impl Memory {
+impl MemoryDirectory {
     /// Returns the files after a process crash without a reboot, in which unsynced writes survive.
-    fn with_all(memory: &Memory) -> Memory {
+    fn after_process_kill(memory: &MemoryDirectory) -> MemoryDirectory {
         let files = memory.0.lock().expect("no panic").files.clone();
-        Memory(Arc::new(Mutex::new(Files {
+        MemoryDirectory(Arc::new(Mutex::new(MemoryFiles {
             files,
-            ..Files::default()
+            ..MemoryFiles::default()
         })))
     }
 }
 
 #[tokio::test]
-async fn a_full_disk_is_called_by_its_name() {
-    let memory = Memory::default();
+async fn full_disk_is_named_in_error() {
+    let memory = MemoryDirectory::default();
     let mut store = memory.open().expect("opens");
     let next = memory.calls() + 1;
     memory.0.lock().expect("no panic").fail_at = Some((next, io::ErrorKind::StorageFull));
@@ -529,7 +529,7 @@ async fn a_full_disk_is_called_by_its_name() {
 }
 
 #[tokio::test]
-async fn a_closed_store_frees_the_directory_and_takes_nothing_more() {
+async fn closed_store_unlocks_directory_and_rejects_writes() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut store, _) = open_at(dir.path()).expect("opens");
     assert!(matches!(open_at(dir.path()), Err(OpenError::InUse { .. })));
@@ -539,7 +539,7 @@ async fn a_closed_store_frees_the_directory_and_takes_nothing_more() {
 }
 
 #[tokio::test]
-async fn a_missing_log_is_refused_where_there_must_be_one() {
+async fn missing_log_is_rejected_if_required() {
     let dir = tempfile::tempdir().expect("temp dir");
     let state_dir = StateDir::open(dir.path()).expect("opens");
     let error = LogStore::open(Box::new(state_dir), false).err().expect("refused");
@@ -547,8 +547,8 @@ async fn a_missing_log_is_refused_where_there_must_be_one() {
 }
 
 #[tokio::test]
-async fn reading_a_range_that_is_none_gives_nothing() {
-    let memory = Memory::default();
+async fn reversed_range_returns_no_entries() {
+    let memory = MemoryDirectory::default();
     let mut store = memory.open().expect("opens");
     append(&mut store, vec![note(1, 0), note(1, 1)])
         .await

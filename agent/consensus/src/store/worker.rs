@@ -5,7 +5,7 @@ use super::directory::{AppendFile, Directory};
 use super::frame;
 use super::{LOG_FILE, SNAPSHOT_FILE, snapshot_file};
 use crate::types::{LogId, Snapshot};
-use agent_core::health::LogWrites;
+use agent_core::health::LogWriteLatency;
 use agent_core::units::Size;
 use prost::Message;
 use proto::peer;
@@ -16,24 +16,24 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 /// Receives the outcome of a job.
-pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub(super) type Completion = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A queued operation for the writer.
 pub struct Job(pub(super) Task);
 
 pub(super) enum Task {
     /// Append these records.
-    Write { records: Vec<peer::Record>, done: Done },
+    Write { records: Vec<peer::Record>, done: Completion },
     /// Rewrite the log file from the log in memory, which is shorter after a purge.
-    Compact { done: Done },
+    Compact { done: Completion },
     /// Store this snapshot in place of an older one.
-    Snapshot { snapshot: Box<Snapshot>, done: Done },
+    Snapshot { snapshot: Box<Snapshot>, done: Completion },
     /// Close the files and unlock the directory.
-    Close { done: Done },
+    Close { done: Completion },
 }
 
 impl Task {
-    fn done(self) -> Done {
+    fn done(self) -> Completion {
         match self {
             Task::Write { done, .. }
             | Task::Compact { done }
@@ -56,7 +56,7 @@ impl DiskJobs {
     }
 
     /// Queues a job and waits until it is durable.
-    pub(super) async fn perform(&self, task: impl FnOnce(Done) -> Task) -> io::Result<()> {
+    pub(super) async fn perform(&self, task: impl FnOnce(Completion) -> Task) -> io::Result<()> {
         let (tx, rx) = oneshot::channel();
         self.send(task(Box::new(move |outcome| drop(tx.send(outcome)))));
         rx.await
@@ -76,7 +76,7 @@ impl DiskJobs {
     ///
     /// # Errors
     /// Fails if the write fails, after which the store rejects all writes.
-    pub async fn keep_snapshot(&self, snapshot: Snapshot) -> io::Result<()> {
+    pub async fn store_snapshot(&self, snapshot: Snapshot) -> io::Result<()> {
         self.perform(|done| Task::Snapshot {
             snapshot: Box::new(snapshot),
             done,
@@ -99,7 +99,7 @@ pub struct DiskHealth(Mutex<DiskState>);
 struct DiskState {
     busy_since: Option<Instant>,
     slowest: Duration,
-    /// The durations of the last [`LogWrites::KEPT`] writes, oldest first.
+    /// The durations of the last [`LogWriteLatency::MAX_SAMPLES`] writes, oldest first.
     recent: VecDeque<Duration>,
     failure: Option<String>,
 }
@@ -122,8 +122,8 @@ impl DiskHealth {
 
     /// Returns statistics of the recent writes, or `None` before the first.
     #[must_use]
-    pub fn writes(&self) -> Option<LogWrites> {
-        LogWrites::of(self.lock().recent.iter().copied())
+    pub fn writes(&self) -> Option<LogWriteLatency> {
+        LogWriteLatency::from_samples(self.lock().recent.iter().copied())
     }
 
     /// Returns the error that has stopped the store, if any.
@@ -141,7 +141,7 @@ impl DiskHealth {
         if let Some(since) = state.busy_since.take() {
             let took = since.elapsed();
             state.slowest = state.slowest.max(took);
-            if state.recent.len() == LogWrites::KEPT {
+            if state.recent.len() == LogWriteLatency::MAX_SAMPLES {
                 state.recent.pop_front();
             }
             state.recent.push_back(took);
@@ -165,7 +165,7 @@ pub struct DiskWorker {
 }
 
 /// The maximum number of jobs in one durable write.
-const GROUP: usize = 256;
+const MAX_GROUP_JOBS: usize = 256;
 
 impl DiskWorker {
     pub(super) fn new(
@@ -215,7 +215,7 @@ impl DiskWorker {
     /// Performs `first` and the jobs queued behind it. Returns `false` once the store is closed.
     pub fn perform(&mut self, first: Job) -> bool {
         let mut queue = vec![first.0];
-        while queue.len() < GROUP
+        while queue.len() < MAX_GROUP_JOBS
             && let Ok(job) = self.jobs.try_recv()
         {
             queue.push(job.0);
@@ -234,7 +234,7 @@ impl DiskWorker {
                 }
                 Task::Snapshot { snapshot, done } => {
                     self.flush(&mut records, &mut waiting);
-                    self.attempt(done, |worker| worker.keep_snapshot(&snapshot));
+                    self.attempt(done, |worker| worker.store_snapshot(&snapshot));
                 }
                 Task::Close { done } => {
                     self.flush(&mut records, &mut waiting);
@@ -256,12 +256,12 @@ impl DiskWorker {
     }
 
     /// Writes all collected records with one fsync, and completes their jobs.
-    fn flush(&mut self, records: &mut Vec<peer::Record>, waiting: &mut Vec<Done>) {
+    fn flush(&mut self, records: &mut Vec<peer::Record>, waiting: &mut Vec<Completion>) {
         if waiting.is_empty() {
             return;
         }
         let (records, waiting) = (std::mem::take(records), std::mem::take(waiting));
-        let all: Done = Box::new(move |outcome| {
+        let complete_all: Completion = Box::new(move |outcome| {
             for done in waiting {
                 done(match &outcome {
                     Ok(()) => Ok(()),
@@ -271,13 +271,13 @@ impl DiskWorker {
         });
         // A bare flush writes nothing, and must not count as a fast write in the statistics.
         if records.is_empty() && self.health.failure().is_none() {
-            return all(Ok(()));
+            return complete_all(Ok(()));
         }
-        self.attempt(all, |worker| worker.append(records));
+        self.attempt(complete_all, |worker| worker.append(records));
     }
 
     /// Runs `work` unless an earlier write has failed. The first failure stops the store permanently.
-    fn attempt(&mut self, done: Done, work: impl FnOnce(&mut DiskWorker) -> io::Result<()>) {
+    fn attempt(&mut self, done: Completion, work: impl FnOnce(&mut DiskWorker) -> io::Result<()>) {
         if let Some(failure) = self.health.failure() {
             done(Err(io::Error::other(failure)));
             return;
@@ -286,17 +286,17 @@ impl DiskWorker {
         let outcome = work(self);
         self.health.end();
         let outcome = outcome.map_err(|error| {
-            let advice = match error.kind() {
+            let hint = match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free space on its disk",
                 _ => "check its disk",
             };
-            let told = format!(
-                "could not write the Raft state in \"{}\": {error}; {advice}, then restart the agent",
-                self.directory.show("")
+            let message = format!(
+                "could not write the Raft state in \"{}\": {error}; {hint}, then restart the agent",
+                self.directory.display_path("")
             );
-            tracing::error!("{told}");
-            self.health.lock().failure = Some(told.clone());
-            io::Error::new(error.kind(), told)
+            tracing::error!("{message}");
+            self.health.lock().failure = Some(message.clone());
+            io::Error::new(error.kind(), message)
         });
         done(outcome);
     }
@@ -320,7 +320,7 @@ impl DiskWorker {
         Ok(())
     }
 
-    fn keep_snapshot(&mut self, snapshot: &Snapshot) -> io::Result<()> {
+    fn store_snapshot(&mut self, snapshot: &Snapshot) -> io::Result<()> {
         if snapshot.meta.last_log_id < self.snapshot {
             return Ok(());
         }
@@ -362,13 +362,13 @@ impl Directory for Closed {
     fn open_to_append(&mut self, _name: &str) -> io::Result<Box<dyn AppendFile>> {
         Err(Closed::error())
     }
-    fn show(&self, name: &str) -> String {
+    fn display_path(&self, name: &str) -> String {
         name.to_owned()
     }
 }
 
 impl AppendFile for Closed {
-    fn cut(&mut self, _len: u64) -> io::Result<()> {
+    fn truncate(&mut self, _len: u64) -> io::Result<()> {
         Err(Closed::error())
     }
     fn append(&mut self, _bytes: &[u8]) -> io::Result<()> {

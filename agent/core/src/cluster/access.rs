@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 /// The credentials known to the cluster, by name. Authenticated users are checked against this record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accesses {
+pub struct CredentialRegistry {
     /// The latest credential issued for each name.
-    pub granted: BTreeMap<String, Granted>,
+    pub granted: BTreeMap<String, IssuedCredential>,
     /// Credentials issued for a name up to this time are revoked.
     pub revoked: BTreeMap<String, WallTime>,
     /// For each node name, the issue time of the latest invitation that was used.
@@ -19,7 +19,7 @@ pub struct Accesses {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Granted {
+pub struct IssuedCredential {
     pub role: String,
     pub at: WallTime,
     pub until: WallTime,
@@ -27,7 +27,7 @@ pub struct Granted {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum AccessChange {
+pub enum CredentialChange {
     Granted {
         role: String,
         until: WallTime,
@@ -40,9 +40,9 @@ pub enum AccessChange {
 }
 
 /// The maximum number of credentials recorded. Those that expire first are dropped first.
-const KEPT: usize = 500;
+const MAX_CREDENTIALS: usize = 500;
 
-impl Accesses {
+impl CredentialRegistry {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.granted.is_empty() && self.revoked.is_empty() && self.joined.is_empty()
@@ -50,27 +50,27 @@ impl Accesses {
 }
 
 impl ClusterState {
-    pub(super) fn change_access(&mut self, name: &str, change: &AccessChange, at: WallTime) -> Outcome {
+    pub(super) fn change_credential(&mut self, name: &str, change: &CredentialChange, at: WallTime) -> Outcome {
         match change {
-            AccessChange::Granted { role, until } => {
-                let granted = Granted {
+            CredentialChange::Granted { role, until } => {
+                let granted = IssuedCredential {
                     role: role.clone(),
                     at,
                     until: *until,
                 };
                 self.accesses.granted.insert(name.to_owned(), granted);
-                self.record(
+                self.record_event(
                     at,
                     "access-granted",
                     format!("credential \"{name}\" was issued with role \"{role}\""),
                 );
             }
-            AccessChange::Revoked => {
+            CredentialChange::Revoked => {
                 self.accesses.granted.remove(name);
                 self.accesses.revoked.insert(name.to_owned(), at);
-                self.record(at, "access-revoked", format!("access of \"{name}\" was revoked"));
+                self.record_event(at, "access-revoked", format!("access of \"{name}\" was revoked"));
             }
-            AccessChange::Joined { invited } => {
+            CredentialChange::Joined { invited } => {
                 if self.accesses.joined.get(name).is_some_and(|used| used >= invited) {
                     return Err(conflict(
                         "invitation-used",
@@ -79,26 +79,26 @@ impl ClusterState {
                 }
                 self.accesses.joined.insert(name.to_owned(), *invited);
                 self.accesses.granted.remove(name);
-                self.record(
+                self.record_event(
                     at,
                     "invitation-used",
                     format!("node \"{name}\" received the cluster secret"),
                 );
             }
         }
-        while self.accesses.granted.len() > KEPT {
-            let first = self.accesses.granted.iter().min_by_key(|(_, one)| one.until);
-            let Some(first) = first.map(|(name, _)| name.clone()) else {
+        while self.accesses.granted.len() > MAX_CREDENTIALS {
+            let earliest = self.accesses.granted.iter().min_by_key(|(_, credential)| credential.until);
+            let Some(earliest) = earliest.map(|(name, _)| name.clone()) else {
                 break;
             };
-            self.accesses.granted.remove(&first);
+            self.accesses.granted.remove(&earliest);
         }
         Ok(Applied::Done)
     }
 
     pub(super) fn change_secrets(&mut self, secrets: &Secrets, at: WallTime) -> Outcome {
         self.secrets = secrets.clone();
-        self.record(
+        self.record_event(
             at,
             "passwords-changed",
             "the passwords of the agents' database roles were changed".to_owned(),

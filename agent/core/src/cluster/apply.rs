@@ -1,10 +1,10 @@
 //! Applies committed commands to the replicated state.
 
-use super::numbers::number_after;
-use super::state::{HISTORY_KEPT, REQUESTS_KEPT};
+use super::id_allocation::next_node_id;
+use super::state::{MAX_HISTORY, MAX_REQUESTS};
 use super::{
-    AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, Following, MemberKind, Pause, Promotion,
-    Settings, SitePhase, SwitchoverOutcome, SwitchoverPhase, gate,
+    AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, StandbyClusterState, MemberKind, Pause, Promotion,
+    Settings, SitePhase, SwitchoverOutcome, SwitchoverPhase, promotion_gate,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::reason::Reason;
@@ -33,17 +33,17 @@ pub enum Rejected {
     #[error("{message}")]
     Conflict { id: String, message: String },
     /// A check of the promotion gate blocked the grant.
-    #[error("promotion is blocked: {}", shut_gates(gates))]
+    #[error("promotion is blocked: {}", blocked_checks_text(gates))]
     Gate { gates: Vec<Reason> },
 }
 
-fn shut_gates(gates: &[Reason]) -> String {
-    let shut: Vec<String> = gates
+fn blocked_checks_text(gates: &[Reason]) -> String {
+    let blocked: Vec<String> = gates
         .iter()
         .filter(|gate| !gate.open)
         .map(|gate| format!("{}: {}", gate.id, gate.found))
         .collect();
-    shut.join("; ")
+    blocked.join("; ")
 }
 
 pub(super) fn conflict(id: &str, message: impl Into<String>) -> Rejected {
@@ -67,16 +67,16 @@ impl ClusterState {
         {
             return outcome.clone();
         }
-        let outcome = self.carry_out(command);
+        let outcome = self.execute(command);
         if !matches!(outcome, Err(_) | Ok(Applied::Unchanged)) {
-            if command.concerns_the_gate() {
-                self.revise();
+            if command.affects_promotion_gate() {
+                self.bump_revision();
             }
             self.track_procedures(command);
         }
         if let Some(id) = request {
             self.requests.push_back((id, outcome.clone()));
-            while self.requests.len() > REQUESTS_KEPT {
+            while self.requests.len() > MAX_REQUESTS {
                 self.requests.pop_front();
             }
         }
@@ -86,12 +86,12 @@ impl ClusterState {
     /// Applies the Raft membership committed at log index `version`: one voter set, or two during a joint
     /// configuration.
     pub fn apply_voters(&mut self, version: u64, sets: &[BTreeSet<NodeId>]) {
-        let lease_may_run = self.holder.is_some();
-        self.voters.install(version, sets, lease_may_run);
-        self.revise();
+        let lease_may_exist = self.holder.is_some();
+        self.voters.install(version, sets, lease_may_exist);
+        self.bump_revision();
     }
 
-    fn carry_out(&mut self, command: &Command) -> Outcome {
+    fn execute(&mut self, command: &Command) -> Outcome {
         match command {
             Command::Found {
                 cluster_id,
@@ -110,7 +110,7 @@ impl ClusterState {
                 let next = members
                     .keys()
                     .next_back()
-                    .map_or(Ok(1), |node| number_after(*node))?;
+                    .map_or(Ok(1), |node| next_node_id(*node))?;
                 self.cluster_id.clone_from(cluster_id);
                 self.name.clone_from(name);
                 self.members.clone_from(members);
@@ -121,7 +121,7 @@ impl ClusterState {
                 self.awaits_data = *awaits_data;
                 self.clients.refused =
                     refuses_clients.then(|| "client connections have not been enabled yet".to_owned());
-                self.following = follows.clone().map(|site| Following {
+                self.following = follows.clone().map(|site| StandbyClusterState {
                     site,
                     phase: SitePhase::Following,
                     since: WallTime(0),
@@ -132,12 +132,12 @@ impl ClusterState {
             Command::RemoveMember { node, at, .. } => self.remove_member(*node, *at),
             Command::ReplaceMember { old, member, at, .. } => self.replace_member(*old, member, *at),
             Command::AnnounceMember { node, member } => self.announce(*node, member),
-            Command::VotersSettled { version } => Ok(if self.voters.settle(*version) {
+            Command::VotersSettled { version } => Ok(if self.voters.drop_old_sets(*version) {
                 Applied::Done
             } else {
                 Applied::Unchanged
             }),
-            Command::ChooseCreator { node, at } => self.choose_creator(*node, *at),
+            Command::ChooseCreator { node, at } => self.choose_bootstrap_node(*node, *at),
             Command::AdoptSystem { node, system_id, at } => {
                 if self.system_id.is_some_and(|known| known != *system_id) || self.creator != Some(*node) {
                     return Err(conflict(
@@ -147,7 +147,7 @@ impl ClusterState {
                 }
                 if self.system_id.is_none() {
                     self.system_id = Some(*system_id);
-                    self.record(
+                    self.record_event(
                         *at,
                         "database-created",
                         format!(
@@ -164,7 +164,7 @@ impl ClusterState {
                 timeline,
                 lsn,
                 at,
-            } => self.open_gate(
+            } => self.record_promotion(
                 Promotion {
                     epoch: *epoch,
                     timeline: *timeline,
@@ -183,20 +183,20 @@ impl ClusterState {
                     since: *at,
                     until: *until,
                 });
-                self.record(*at, "paused", reason.clone());
+                self.record_event(*at, "paused", reason.clone());
                 Ok(Applied::Done)
             }
             Command::Resume { at, .. } => {
                 if self.pause.take().is_none() {
                     return Ok(Applied::Unchanged);
                 }
-                self.record(*at, "resumed", "automatic failover is enabled again".to_owned());
+                self.record_event(*at, "resumed", "automatic failover is enabled again".to_owned());
                 Ok(Applied::Done)
             }
             Command::Maintenance {
                 node, on, at, until, ..
             } => self.set_maintenance(*node, *on, *until, *at),
-            Command::Present { node, start } => self.show(*node, *start),
+            Command::Present { node, start } => self.record_agent_start(*node, *start),
             Command::RecordPoolerPause { node, pause } => self.record_pooler_pause(*node, pause.as_ref()),
             Command::RecordPoolerResume {
                 owner,
@@ -204,7 +204,7 @@ impl ClusterState {
                 address,
             } => self.record_pooler_resume(*owner, *epoch, address),
             Command::TagMember { node, tags, at, .. } => self.tag_member(*node, tags, *at),
-            Command::ChangeAccess { name, change, at, .. } => self.change_access(name, change, *at),
+            Command::ChangeAccess { name, change, at, .. } => self.change_credential(name, change, *at),
             Command::ChangeSecrets { secrets, at, .. } => self.change_secrets(secrets, *at),
             Command::StartSwitchover { request, to, at } => self.start_switchover(request, *to, *at),
             Command::StopForSwitchover { request, .. } => match &mut self.switchover {
@@ -224,17 +224,17 @@ impl ClusterState {
                 to,
                 accept_data_loss,
                 at,
-            } => self.order_failover(request, *to, *accept_data_loss, *at),
+            } => self.request_failover(request, *to, *accept_data_loss, *at),
             Command::DropFailoverOrder { request, why, at } => {
-                Ok(self.drop_failover_order(request, why, *at))
+                Ok(self.drop_failover_request(request, why, *at))
             }
             Command::Procedure { request, act, at } => self.change_procedure(request.as_ref(), act, *at),
             Command::FenceNode { node, reason, at, .. } => self.fence_node(*node, reason, *at),
             Command::UnfenceNode { node, at, .. } => self.unfence_node(*node, *at),
             Command::RecordStonith { proof, .. } => self.record_stonith(proof),
-            Command::Rollout { request, act, at } => self.rollout(request.as_ref(), act, *at),
-            Command::Duty(change) => self.change_duty(change),
-            Command::Restore { request, act, at } => self.restore(request.as_ref(), act, *at),
+            Command::Rollout { request, act, at } => self.change_rollout(request.as_ref(), act, *at),
+            Command::Duty(change) => self.apply_job_command(change),
+            Command::Restore { request, act, at } => self.change_restore(request.as_ref(), act, *at),
             Command::RaiseLevel {
                 level,
                 at,
@@ -249,13 +249,13 @@ impl ClusterState {
             Command::Upgrade { request, act, at } => self.change_upgrade(request.as_ref(), act, *at),
             Command::Inherit { from, at } => self.inherit(from, *at),
             Command::Note { kind, text, at } => {
-                self.record(*at, kind, text.clone());
+                self.record_event(*at, kind, text.clone());
                 Ok(Applied::Done)
             }
         }
     }
 
-    fn choose_creator(&mut self, node: NodeId, at: WallTime) -> Outcome {
+    fn choose_bootstrap_node(&mut self, node: NodeId, at: WallTime) -> Outcome {
         if self.system_id.is_some() || self.holder.is_some() {
             return Err(conflict("database-exists", "the cluster is already bootstrapped"));
         }
@@ -275,7 +275,7 @@ impl ClusterState {
             return Ok(Applied::Unchanged);
         }
         self.creator = Some(node);
-        self.record(
+        self.record_event(
             at,
             "creator-chosen",
             format!(
@@ -287,8 +287,8 @@ impl ClusterState {
     }
 
     fn change_epoch(&mut self, change: &EpochChange) -> Outcome {
-        let decided = self.decision_on(change)?;
-        let written = gate::written_under(self, change).len();
+        let decided = self.gate_decision_for(change)?;
+        let rules_to_keep = promotion_gate::rules_with_possible_commits(self, change).len();
         let epoch = self.epoch.next();
         let in_place = change.cause == Cause::PledgeRepair;
         let timeline = decided.timeline;
@@ -326,10 +326,10 @@ impl ClusterState {
             // The operator has accepted the loss of commits that only the old set had.
             self.sync.clear();
         } else {
-            self.sync.truncate(written);
+            self.sync.truncate(rules_to_keep);
         }
         self.sync.push(change.sync.clone());
-        self.record(
+        self.record_event(
             change.at,
             "epoch-granted",
             format!(
@@ -340,10 +340,10 @@ impl ClusterState {
             ),
         );
         self.history.push_back(record);
-        while self.history.len() > HISTORY_KEPT {
+        while self.history.len() > MAX_HISTORY {
             self.history.pop_front();
         }
-        self.end_orders(change);
+        self.finish_role_change_requests(change);
         if change.cause == Cause::Restore {
             self.retire_rollout("the cluster was restored to an earlier point", change.at);
         }
@@ -354,13 +354,13 @@ impl ClusterState {
 
     /// Ends a pending switchover or manual failover, regardless of which node got the new epoch. A pledge repair
     /// carries them over instead.
-    fn end_orders(&mut self, change: &EpochChange) {
+    fn finish_role_change_requests(&mut self, change: &EpochChange) {
         if change.cause == Cause::PledgeRepair {
             if let Some(running) = &mut self.switchover {
                 running.epoch = self.epoch;
             }
-            if let Some(order) = &mut self.failover_order {
-                order.epoch = self.epoch;
+            if let Some(request) = &mut self.failover_order {
+                request.epoch = self.epoch;
             }
             return;
         }
@@ -390,7 +390,7 @@ impl ClusterState {
         self.failover_order = None;
     }
 
-    fn open_gate(&mut self, promotion: Promotion, at: WallTime) -> Outcome {
+    fn record_promotion(&mut self, promotion: Promotion, at: WallTime) -> Outcome {
         if promotion.epoch != self.epoch {
             return Err(conflict(
                 "epoch-is-over",
@@ -406,7 +406,7 @@ impl ClusterState {
             record.opened_at = Some(at);
         }
         let holder = self.holder.map(|node| self.name_of(node)).unwrap_or_default();
-        self.record(
+        self.record_event(
             at,
             "gate-opened",
             format!("node \"{holder}\" is accepting writes in epoch {}", self.epoch),
@@ -432,8 +432,8 @@ impl ClusterState {
                  \"pgctl status\"",
             ));
         }
-        let begins_auto = settings.sync_standbys == AUTO && self.settings.sync_standbys != AUTO;
-        if self.level == 0 && begins_auto {
+        let enables_auto = settings.sync_standbys == AUTO && self.settings.sync_standbys != AUTO;
+        if self.level == 0 && enables_auto {
             return Err(conflict(
                 "not-understood-by-all",
                 "some agents do not support sync_standbys = auto; upgrade the agents listed by \"pgctl \
@@ -452,11 +452,11 @@ impl ClusterState {
         };
         let before = std::mem::replace(&mut self.settings, changed);
         self.reschedule(&before, at);
-        let told = match self.level {
+        let event_text = match self.level {
             0 | 1 => format!("version {}", self.settings.version),
-            _ => self.keep_settings(before, by, at),
+            _ => self.record_settings_change(before, by, at),
         };
-        self.record(at, "settings-changed", told);
+        self.record_event(at, "settings-changed", event_text);
         Ok(Applied::Done)
     }
 }

@@ -1,6 +1,6 @@
 //! The commands that are written to the Raft log.
 
-use super::{DutyChange, Member, Secrets, Settings, StonithProof, SyncRule};
+use super::{JobCommand, Member, Secrets, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::pg::{Lsn, Position, SystemId, TimelineId};
 use crate::time::WallTime;
@@ -30,7 +30,7 @@ pub enum Command {
         awaits_data: bool,
         /// Start as a standby cluster of this source cluster.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        follows: Option<super::OtherSite>,
+        follows: Option<super::SourceSite>,
     },
     /// Assigns a new member its ID. The member joins the Raft group afterward.
     AddMember {
@@ -179,15 +179,15 @@ pub enum Command {
     /// Changes a rollout. `request` is set for an operator's command.
     Rollout {
         request: Option<RequestId>,
-        act: Box<super::RolloutAct>,
+        act: Box<super::RolloutCommand>,
         at: WallTime,
     },
     /// Claims, seals, ends, requests or skips a scheduled job.
-    Duty(Box<DutyChange>),
+    Duty(Box<JobCommand>),
     /// Changes an in-place restore. `request` is set for an operator's command.
     Restore {
         request: Option<RequestId>,
-        act: Box<super::RestoreAct>,
+        act: Box<super::RestoreCommand>,
         at: WallTime,
     },
     /// Records that every agent of the cluster supports this feature level.
@@ -201,7 +201,7 @@ pub enum Command {
     /// Sets whether the servers accept clients. Requires feature level 2.
     AdmitClients {
         request: Option<RequestId>,
-        wanted: super::Admission,
+        wanted: super::ClientAdmission,
         at: WallTime,
     },
     /// Schedules a switchover, or clears the scheduled one. Requires feature level 2.
@@ -215,13 +215,13 @@ pub enum Command {
     /// Starts or advances a restart of servers. `request` is set for an operator's command. Requires feature level 2.
     Restart {
         request: Option<RequestId>,
-        act: super::RestartAct,
+        act: super::RestartCommand,
         at: WallTime,
     },
     /// Changes a major upgrade. `request` is set for an operator's command. Requires feature level 2.
     Upgrade {
         request: Option<RequestId>,
-        act: Box<super::UpgradeAct>,
+        act: Box<super::UpgradeCommand>,
         at: WallTime,
     },
     /// Marks an agent's start in the log. Once the agent has applied this entry, its state includes all earlier grants.
@@ -242,7 +242,7 @@ pub enum Command {
     ChangeAccess {
         request: RequestId,
         name: String,
-        change: super::AccessChange,
+        change: super::CredentialChange,
         at: WallTime,
     },
     /// Changes the passwords of the agents' database roles. Requires feature level 2.
@@ -255,7 +255,7 @@ pub enum Command {
     /// feature level 2.
     Site {
         request: Option<RequestId>,
-        act: super::SiteAct,
+        act: super::SiteCommand,
         at: WallTime,
     },
     /// An agent is about to pause PgBouncer databases, or has resumed them (`None`). Requires feature level 3.
@@ -278,7 +278,7 @@ pub enum Command {
     /// Changes a procedure of any kind. `request` is set for an operator's command. Requires feature level 3.
     Procedure {
         request: Option<RequestId>,
-        act: Box<super::ProcedureAct>,
+        act: Box<super::ProcedureCommand>,
         at: WallTime,
     },
     /// Applies changes of the old cluster's state to the new cluster of a major upgrade. Requires feature level 3.
@@ -341,7 +341,7 @@ impl Release {
 
     /// Returns the position, unless it is excluded by `left_out`.
     #[must_use]
-    pub fn counted(&self) -> Option<Position> {
+    pub fn effective_position(&self) -> Option<Position> {
         self.position.filter(|_| !self.left_out)
     }
 }
@@ -371,7 +371,7 @@ pub struct EpochChange {
     pub at: WallTime,
     /// The result of the coordinator's promotion gate. Requires feature level 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub decided: Option<super::Decided>,
+    pub decided: Option<super::GateDecision>,
 }
 
 /// Matches the commands that store their time in the field `at`.
@@ -438,7 +438,7 @@ impl Command {
             with_time!(at) => *at = now,
             Command::ChangeEpoch(change) => change.at = now,
             Command::RecordStonith { proof, .. } => proof.at = now,
-            Command::Duty(change) => change.stamp(now),
+            Command::Duty(change) => change.set_time(now),
             Command::Found { .. }
             | Command::AnnounceMember { .. }
             | Command::Present { .. }

@@ -61,7 +61,7 @@ pub struct StonithProof {
 
 /// A fence set by an operator. The node can neither hold the lease nor run its server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HandFence {
+pub struct ManualFence {
     /// The operator's reason.
     pub reason: String,
     pub since: WallTime,
@@ -69,7 +69,7 @@ pub struct HandFence {
 
 /// Describes the lease holder's own proof that its server can no longer write, if there is one. That is its fence
 /// receipt, or a pledge with a position, which it gives only for a server that is in recovery or shut down.
-pub(crate) fn own_word(
+pub(crate) fn self_fencing_proof(
     state: &ClusterState,
     receipt: Option<&FenceReceipt>,
     released: &BTreeMap<NodeId, Release>,
@@ -92,7 +92,7 @@ pub(crate) fn own_word(
 impl ClusterState {
     /// Returns the proof that the current epoch's lease holder was powered off, if any.
     #[must_use]
-    pub fn holder_off(&self) -> Option<&StonithProof> {
+    pub fn holder_power_off_proof(&self) -> Option<&StonithProof> {
         let record = self.history.back().filter(|record| record.epoch == self.epoch)?;
         record
             .stonith
@@ -108,12 +108,12 @@ impl ClusterState {
         if self.fenced.contains_key(&node) {
             return Ok(Applied::Unchanged);
         }
-        let fence = HandFence {
+        let fence = ManualFence {
             reason: reason.to_owned(),
             since: at,
         };
         self.fenced.insert(node, fence);
-        self.record(at, "fenced-by-hand", format!("{}: {reason}", self.name_of(node)));
+        self.record_event(at, "fenced-by-hand", format!("{}: {reason}", self.name_of(node)));
         Ok(Applied::Done)
     }
 
@@ -121,7 +121,7 @@ impl ClusterState {
         if self.fenced.remove(&node).is_none() {
             return Ok(Applied::Unchanged);
         }
-        self.record(
+        self.record_event(
             at,
             "unfenced",
             format!(
@@ -152,10 +152,10 @@ impl ClusterState {
             return Ok(Applied::Unchanged);
         }
         record.stonith.push(proof.clone());
-        if record.stonith.len() > PROOFS_KEPT {
+        if record.stonith.len() > MAX_PROOFS_PER_EPOCH {
             record.stonith.remove(0);
         }
-        self.record(
+        self.record_event(
             proof.at,
             "turned-off",
             format!(
@@ -167,4 +167,4 @@ impl ClusterState {
     }
 }
 
-const PROOFS_KEPT: usize = 4;
+const MAX_PROOFS_PER_EPOCH: usize = 4;

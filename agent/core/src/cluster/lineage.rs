@@ -14,11 +14,11 @@ impl ClusterState {
     /// retained grant count as granted; they are behind all retained ones.
     #[must_use]
     pub fn was_granted(&self, timeline: TimelineId) -> bool {
-        let on_this_line = self
+        let relevant_grants = self
             .history
             .iter()
             .filter(|record| record.epoch > self.granted_before);
-        let mut known = on_this_line.map(|record| record.timeline);
+        let mut known = relevant_grants.map(|record| record.timeline);
         known.next().is_none_or(|oldest| timeline <= oldest) || known.any(|granted| granted == timeline)
     }
 
@@ -28,28 +28,28 @@ impl ClusterState {
     /// `last_good` is the last epoch in whose timeline history the data was seen. Without it, only `timeline` itself is
     /// checked.
     #[must_use]
-    pub fn numbers_tell_apart(&self, last_good: Option<Epoch>, timeline: TimelineId) -> bool {
+    pub fn timelines_are_distinguishable(&self, last_good: Option<Epoch>, timeline: TimelineId) -> bool {
         let good = last_good.and_then(|epoch| self.history.iter().find(|record| record.epoch == epoch));
-        let may_be_common = |granted: TimelineId| match good {
+        let may_collide = |granted: TimelineId| match good {
             Some(good) => good.timeline < granted && granted <= timeline,
             None => granted == timeline,
         };
-        !self.history.iter().any(|record| may_be_common(record.timeline))
+        !self.history.iter().any(|record| may_collide(record.timeline))
     }
 
-    /// Returns how many bytes of the WAL up to `end` a node at `here` lacks, or `None` if that is unknown.
+    /// Returns how many bytes of the WAL up to `end` a node at `position` lacks, or `None` if that is unknown.
     ///
     /// If the node is on an earlier timeline, its WAL counts only up to the next grant's position. It may have received
     /// more from the old primary, but that WAL is not part of the history.
     #[must_use]
-    pub fn lacks(&self, here: Position, end: Position) -> Option<u64> {
-        if here >= end {
+    pub fn missing_bytes(&self, position: Position, end: Position) -> Option<u64> {
+        if position >= end {
             return Some(0);
         }
-        let mut shared = here.lsn;
-        if here.timeline < end.timeline {
+        let mut shared = position.lsn;
+        if position.timeline < end.timeline {
             let forks = self.history.iter().filter(|record| {
-                let between = here.timeline < record.timeline && record.timeline <= end.timeline;
+                let between = position.timeline < record.timeline && record.timeline <= end.timeline;
                 between && record.cause != Cause::PledgeRepair
             });
             let mut known = false;
@@ -65,12 +65,12 @@ impl ClusterState {
     }
 
     /// Returns whether a node at `position` has every commit that was acknowledged under the rules of `epoch`.
-    pub(super) fn has_all_of(&self, epoch: Epoch, position: Position) -> bool {
+    pub(super) fn has_all_commits_of(&self, epoch: Epoch, position: Position) -> bool {
         let later = self.history.iter().filter(|record| record.epoch > epoch);
         later
-            .filter(|record| !self.was_taken_back(record))
+            .filter(|record| !self.discarded_commits_returned(record))
             .filter_map(|record| record.position)
-            .any(|floor| floor <= position)
+            .any(|granted_position| granted_position <= position)
     }
 
     /// Returns whether `node` has lost WAL with which it received a grant after `epoch`. It may have acknowledged
@@ -84,12 +84,12 @@ impl ClusterState {
     /// Returns whether `grant` accepted a data loss that did not occur, because a later lease holder had more WAL of
     /// the earlier timeline. The discarded commits exist again and a client may have read them, so that grant proves
     /// nothing.
-    fn was_taken_back(&self, grant: &EpochRecord) -> bool {
+    fn discarded_commits_returned(&self, grant: &EpochRecord) -> bool {
         let later = self.history.iter().filter(|record| record.epoch > grant.epoch);
         grant.may_have_lost_bytes.is_some()
             && later
                 .filter_map(|record| record.position)
-                .any(|had| had.timeline < grant.timeline && Some(had) > grant.position)
+                .any(|later_position| later_position.timeline < grant.timeline && Some(later_position) > grant.position)
     }
 
     /// Returns whether the control file shows that the server of `node` was writable without a grant: it last ran out
@@ -117,6 +117,6 @@ impl ClusterState {
     #[must_use]
     pub fn was_granted_with(&self, data: Option<DataId>) -> bool {
         let granted = self.sync.iter().rev().find(|rule| rule.epoch == self.epoch);
-        granted.is_none_or(|rule| !rule.names_data() || rule.data.get(&rule.primary).copied() == data)
+        granted.is_none_or(|rule| !rule.has_data_ids() || rule.data.get(&rule.primary).copied() == data)
     }
 }

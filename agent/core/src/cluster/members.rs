@@ -1,7 +1,7 @@
 //! Membership changes and node maintenance.
 
 use super::apply::{Outcome, conflict};
-use super::numbers::number_after;
+use super::id_allocation::next_node_id;
 use super::{Applied, ClusterState, Member, SyncRule};
 use crate::ids::NodeId;
 use crate::time::WallTime;
@@ -30,9 +30,9 @@ impl ClusterState {
             ));
         }
         let node = NodeId(self.next_node);
-        self.next_node = number_after(node)?;
+        self.next_node = next_node_id(node)?;
         self.members.insert(node, member.clone());
-        self.record(
+        self.record_event(
             at,
             "member-added",
             format!("member \"{}\" was added with node ID {node}", member.name),
@@ -52,8 +52,8 @@ impl ClusterState {
         }
         // A rule that identifies data directories stays valid without the node, because only that data directory counts
         // for its acknowledgments. A rule that identifies nodes by name would count the next node that gets the name.
-        let by_name = |rule: &SyncRule| !rule.names_data() && rule.members.contains(&node);
-        if self.sync.iter().any(by_name) {
+        let lists_node_by_name = |rule: &SyncRule| !rule.has_data_ids() && rule.members.contains(&node);
+        if self.sync.iter().any(lists_node_by_name) {
             return Err(conflict(
                 "in-synchronous-set",
                 format!(
@@ -81,12 +81,12 @@ impl ClusterState {
             return Ok(Applied::Unchanged);
         }
         self.maintenance.remove(&node);
-        self.forget_restart_of(node, at);
+        self.remove_from_restart(node, at);
         self.maintenance_until.remove(&node);
         self.present.remove(&node);
         self.tags.remove(&node);
         self.fenced.remove(&node);
-        self.record(
+        self.record_event(
             at,
             "member-removed",
             format!("member \"{name}\" with node ID {node} was removed"),
@@ -129,26 +129,26 @@ impl ClusterState {
         Ok(added)
     }
 
-    pub(super) fn announce(&mut self, node: NodeId, told: &Member) -> Outcome {
+    pub(super) fn announce(&mut self, node: NodeId, reported: &Member) -> Outcome {
         let Some(known) = self.members.get_mut(&node) else {
             return Err(conflict(
                 "not-a-member",
                 format!("node {node} is not a member; add it with \"pgctl member add\""),
             ));
         };
-        if known.name != told.name || known.kind != told.kind {
+        if known.name != reported.name || known.kind != reported.kind {
             return Err(conflict(
                 "identity-differs",
                 format!(
                     "cannot change the name or kind of node {node}: registered as \"{}\", reported as \"{}\"",
-                    known.name, told.name
+                    known.name, reported.name
                 ),
             ));
         }
-        if known == told {
+        if known == reported {
             return Ok(Applied::Unchanged);
         }
-        *known = told.clone();
+        *known = reported.clone();
         Ok(Applied::Done)
     }
 
@@ -167,15 +167,15 @@ impl ClusterState {
         } else {
             self.maintenance.remove(&node)
         };
-        let ended = match until.filter(|_| on) {
+        let end_changed = match until.filter(|_| on) {
             Some(until) => self.maintenance_until.insert(node, until) != Some(until),
             None => self.maintenance_until.remove(&node).is_some(),
         };
-        if !changed && !ended {
+        if !changed && !end_changed {
             return Ok(Applied::Unchanged);
         }
         let state = if on { "in" } else { "out of" };
-        self.record(
+        self.record_event(
             at,
             "maintenance",
             format!("node \"{}\" is {state} maintenance", self.name_of(node)),

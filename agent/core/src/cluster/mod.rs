@@ -10,82 +10,82 @@
 
 mod access;
 mod apply;
-mod clients;
+mod client_admission;
 mod command;
-mod duties;
+mod scheduled_jobs;
 mod fencing;
-pub mod gate;
-mod inheritance;
-mod level;
+pub mod promotion_gate;
+mod upgrade_inheritance;
+mod feature_level;
 mod lineage;
 mod members;
-mod numbers;
-mod orders;
-mod past_settings;
-mod planned;
+mod id_allocation;
+mod role_change;
+mod settings_history;
+mod scheduled_switchover;
 mod pooler_pause;
-mod present;
+mod agent_start;
 mod procedure;
-mod purpose;
+mod tags;
 mod quorum;
 mod removal;
 mod restarts;
 mod restore;
-mod risk;
+mod failover_risk;
 mod rollout;
-mod rollout_acts;
+mod rollout_commands;
 mod server_settings;
 mod settings;
 mod settings_keys;
 mod site;
-mod standbys;
+mod sync_standbys;
 mod state;
 mod sync_rule;
-mod sync_walk;
-mod target;
+mod sync_change;
+mod switchover_target;
 mod upgrade;
 mod upgrade_in_place;
 mod upgrade_options;
 mod voters;
 
-pub use access::{AccessChange, Accesses, Granted};
+pub use access::{CredentialChange, CredentialRegistry, IssuedCredential};
 pub use apply::{Applied, Rejected};
-pub use clients::Admission;
+pub use client_admission::ClientAdmission;
 pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
-pub use duties::{Drilled, Duties, Duty, DutyChange, DutyKind, DutyOrder, DutyOutcome, DutyRecord};
-pub(crate) use fencing::own_word;
-pub use fencing::{HandFence, StonithMode, StonithProof};
-pub use inheritance::{ARCHIVE_PARAMETERS, Inheritance, Predecessor};
-pub use level::{Decided, FEATURE_LEVEL};
-pub use past_settings::PastSettings;
-pub use planned::PlannedSwitchover;
+pub use scheduled_jobs::{DrilledBackup, ScheduledJobs, JobRun, JobCommand, JobKind, JobRequest, JobOutcome, JobRecord};
+pub(crate) use fencing::self_fencing_proof;
+pub use fencing::{ManualFence, StonithMode, StonithProof};
+pub use upgrade_inheritance::{ARCHIVE_PARAMETERS, Inheritance, Predecessor};
+pub use feature_level::{GateDecision, FEATURE_LEVEL};
+pub use settings_history::SettingsVersion;
+pub use scheduled_switchover::PlannedSwitchover;
 pub use pooler_pause::{POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 pub use procedure::*;
-pub use purpose::{KNOWN_TAGS, KnownTag, normalize_tag};
+pub use tags::{KNOWN_TAGS, KnownTag, normalize_tag};
 pub use quorum::{Pledged, Quorum, Replica};
 pub use removal::{Membership, RemovalStep};
-pub use restarts::{RestartAct, RestartOrder, RestartOutcome};
+pub use restarts::{RestartCommand, RollingRestart, RestartOutcome};
 pub use restore::{
-    InPlaceRestore, PastRestore, RestoreAct, RestorePhase, RestorePoint, RestoreReached, RestoreTarget,
-    RestoredLine, Restores,
+    InPlaceRestore, PastRestore, RestoreCommand, RestorePhase, RestorePoint, RestoreReached, RestoreTarget,
+    RestoredTimeline, Restores,
 };
-pub use risk::{FailoverRisk, failover_risk};
+pub use failover_risk::{FailoverRisk, failover_risk};
 pub use rollout::{
-    CancelOnly, PastRollout, ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX, Rollout, RolloutAct, RolloutLimits,
+    CancelFilter, PastRollout, ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX, Rollout, RolloutCommand, RolloutLimits,
     RolloutPhase, RolloutPlan, RolloutStep, Rollouts, StepClass, StepIntent, StepReport,
 };
 pub use server_settings::{ServerSettings, SettingChange};
 pub use settings::{BackupSourceRule, Settings, SettingsError, SyncMode, SyncSite};
 pub use settings_keys::{AssignError, SETTING_KEYS, SettingKey, sync_mode_name};
-pub use site::{Following, OtherSite, SiteAct, SitePhase};
-pub use standbys::{AUTO, standbys_for};
+pub use site::{StandbyClusterState, SourceSite, SiteCommand, SitePhase};
+pub use sync_standbys::{AUTO, auto_standby_count};
 pub use state::{
-    ClusterState, EpochRecord, Event, FailoverOrder, Member, MemberKind, Pause, Promotion, Secrets,
+    ClusterState, EpochRecord, Event, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
     Switchover, SwitchoverOutcome, SwitchoverPhase,
 };
 pub use sync_rule::SyncRule;
-pub use target::{TARGET_MAX_AGE, Unfit, choose_target, fit_for_switchover, keeps_all_slots};
-pub use upgrade::{UPGRADE_LEVEL, Upgrade, UpgradeAct, UpgradeOrder, UpgradePhase};
-pub use upgrade_in_place::Transfer;
+pub use switchover_target::{TARGET_MAX_AGE, TargetError, choose_target, check_switchover_target, check_logical_slots};
+pub use upgrade::{UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeRequest, UpgradePhase};
+pub use upgrade_in_place::TransferMode;
 pub use upgrade_options::{NO_BACKUP, UPGRADE_GATE_LEVEL, UpgradeHealth, UpgradeOptions, UpgradeUpdate};
 pub use voters::LeaseVoters;

@@ -75,7 +75,7 @@ impl ClusterState {
             self.switchover.as_ref().map(|running| running.phase) == Some(SwitchoverPhase::Stopping);
         self.promotion.is_some()
             && self.clients.refused.is_none()
-            && self.stands_still().is_none()
+            && self.stopped_by_upgrade().is_none()
             && !stopping
     }
 

@@ -35,22 +35,22 @@ pub struct Quorum {
     pub primary: Option<Replica>,
     pub k: u32,
     pub members: BTreeSet<Replica>,
-    names_data: bool,
+    has_data_ids: bool,
 }
 
 impl Quorum {
-    pub(super) fn of(rule: &SyncRule) -> Quorum {
-        let names_data = rule.names_data();
+    pub(super) fn from_rule(rule: &SyncRule) -> Quorum {
+        let has_data_ids = rule.has_data_ids();
         let replica = |node: NodeId| {
             let data = rule.data.get(&node).copied();
-            (data.is_some() || !names_data).then_some(Replica { node, data })
+            (data.is_some() || !has_data_ids).then_some(Replica { node, data })
         };
         Quorum {
             epoch: rule.epoch,
             primary: replica(rule.primary),
             k: rule.k,
             members: rule.members.iter().copied().filter_map(replica).collect(),
-            names_data,
+            has_data_ids,
         }
     }
 
@@ -63,13 +63,13 @@ impl Quorum {
     /// recorded rule.
     #[must_use]
     pub fn possible(recorded: &[SyncRule]) -> Vec<Quorum> {
-        let mut quorums: Vec<Quorum> = recorded.iter().map(Quorum::of).collect();
-        for same_server in recorded.chunk_by(|a, b| a.primary == b.primary) {
-            let waiting = || same_server.iter().filter(|rule| rule.k > 0).map(Quorum::of);
-            if let (Some(newest), Some(k)) = (waiting().next_back(), waiting().map(|quorum| quorum.k).min())
-                && waiting().count() > 1
+        let mut quorums: Vec<Quorum> = recorded.iter().map(Quorum::from_rule).collect();
+        for same_primary in recorded.chunk_by(|a, b| a.primary == b.primary) {
+            let synchronous = || same_primary.iter().filter(|rule| rule.k > 0).map(Quorum::from_rule);
+            if let (Some(newest), Some(k)) = (synchronous().next_back(), synchronous().map(|quorum| quorum.k).min())
+                && synchronous().count() > 1
             {
-                let members = waiting().flat_map(|quorum| quorum.members).collect();
+                let members = synchronous().flat_map(|quorum| quorum.members).collect();
                 quorums.push(Quorum { k, members, ..newest });
             }
         }
@@ -87,7 +87,7 @@ impl Quorum {
     /// Returns whether the rule has fewer than `k` members, so that every commit waits. This holds only for rules that
     /// identify data directories: in a rule by names, a listed node may have been counted under another name.
     fn acknowledges_nothing(&self) -> bool {
-        self.names_data && self.members.len() < self.needed()
+        self.has_data_ids && self.members.len() < self.needed()
     }
 
     /// Returns how many more members must pledge; `None` if no number of them is enough.
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_primary_itself_has_all_of_its_commits() {
+    fn old_primary_covers_its_own_commits() {
         assert!(covered(1, &[2, 3], &[1]));
     }
 
@@ -152,40 +152,40 @@ mod tests {
     }
 
     #[test]
-    fn other_data_under_the_same_name_covers_nothing() {
+    fn replaced_data_directory_covers_nothing() {
         let data = |id: u64, data: u32| (NodeId(id), DataId(data));
         let quorum = SyncRule {
             data: BTreeMap::from([data(1, 10), data(2, 20)]),
             ..rule(1, &[2])
         }
         .quorum();
-        let told = |id: u64, data: Option<u32>| Pledged::from([(NodeId(id), data.map(DataId))]);
-        assert!(quorum.covered_by(&told(2, Some(20))));
-        assert!(quorum.covered_by(&told(1, Some(10))));
-        for other in [told(2, Some(21)), told(2, None), told(1, Some(20)), told(1, None)] {
+        let pledge = |id: u64, data: Option<u32>| Pledged::from([(NodeId(id), data.map(DataId))]);
+        assert!(quorum.covered_by(&pledge(2, Some(20))));
+        assert!(quorum.covered_by(&pledge(1, Some(10))));
+        for other in [pledge(2, Some(21)), pledge(2, None), pledge(1, Some(20)), pledge(1, None)] {
             assert!(!quorum.covered_by(&other), "{other:?}");
         }
     }
 
     #[test]
-    fn a_rule_that_nobody_could_meet_acknowledged_nothing() {
-        let vain = |data: &[(u64, u32)]| SyncRule {
+    fn unsatisfiable_rule_acknowledged_nothing() {
+        let unsatisfiable = |data: &[(u64, u32)]| SyncRule {
             data: data
                 .iter()
                 .map(|(id, data)| (NodeId(*id), DataId(*data)))
                 .collect(),
             ..rule(2, &[2])
         };
-        assert!(vain(&[(1, 10), (2, 20)]).quorum().covered_by(&pledged(&[])));
-        assert!(!vain(&[]).quorum().covered_by(&pledged(&[])));
+        assert!(unsatisfiable(&[(1, 10), (2, 20)]).quorum().covered_by(&pledged(&[])));
+        assert!(!unsatisfiable(&[]).quorum().covered_by(&pledged(&[])));
     }
 
     #[test]
-    fn between_two_rules_the_lower_number_of_all_members_may_be_enough() {
-        let walk = [rule(1, &[3]), rule(2, &[3, 5])];
-        let possible = Quorum::possible(&walk);
+    fn rule_change_adds_a_mixed_quorum() {
+        let rules = [rule(1, &[3]), rule(2, &[3, 5])];
+        let possible = Quorum::possible(&rules);
         assert_eq!(possible.len(), 3);
-        assert!(walk.iter().all(|rule| rule.quorum().covered_by(&pledged(&[3]))));
+        assert!(rules.iter().all(|rule| rule.quorum().covered_by(&pledged(&[3]))));
         assert!(
             !possible.iter().all(|quorum| quorum.covered_by(&pledged(&[3]))),
             "a WAL sender that still requires one standby may have counted node 5"
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn one_rule_alone_or_one_that_asks_nobody_mixes_with_nothing() {
+    fn no_mixed_quorum_without_two_synchronous_rules() {
         assert_eq!(Quorum::possible(&[rule(1, &[2, 3])]).len(), 1);
         assert_eq!(Quorum::possible(&[rule(0, &[]), rule(1, &[2])]).len(), 2);
     }

@@ -61,7 +61,7 @@ impl ClusterState {
         others.remove(&node);
         if !self.voters.votes(node) {
             // Deleting a silent node costs no vote that the cluster has now, and must work without a primary.
-            let is_dispensable = !responding.contains(&node) && self.voters.majority(&others);
+            let is_dispensable = !responding.contains(&node) && self.voters.is_majority(&others);
             return Ok(match self.voters.all().contains(&node) && !is_dispensable {
                 true => RemovalStep::AwaitLease,
                 false => RemovalStep::Delete,
@@ -96,9 +96,9 @@ impl ClusterState {
         let can_confirm = |state: &ClusterState| {
             let eligible = state
                 .data_members()
-                .filter(|(id, _)| state.may_be_waited_for(*id));
+                .filter(|(id, _)| state.may_be_synchronous(*id));
             let standbys = eligible.filter(|(id, _)| state.holder != Some(*id));
-            standbys.count() >= state.standbys_wanted() as usize
+            standbys.count() >= state.required_standbys() as usize
         };
         let mut after = self.clone();
         after.members.remove(&node);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 /// A restart that is in progress or scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestartOrder {
+pub struct RollingRestart {
     pub request: RequestId,
     /// The nodes that have not been restarted yet.
     pub left: BTreeSet<NodeId>,
@@ -33,7 +33,7 @@ pub struct RestartOutcome {
 /// A change to a rolling restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum RestartAct {
+pub enum RestartCommand {
     Order {
         nodes: BTreeSet<NodeId>,
         due: Option<WallTime>,
@@ -47,10 +47,10 @@ pub enum RestartAct {
     End { why: String },
 }
 
-impl RestartOrder {
+impl RollingRestart {
     /// Returns the request ID of the switchover that restarts the primary.
     #[must_use]
-    pub fn switchover(&self) -> RequestId {
+    pub fn switchover_request_id(&self) -> RequestId {
         RequestId(format!("{}-primary", self.request.0))
     }
 }
@@ -59,41 +59,41 @@ impl ClusterState {
     pub(super) fn change_restart(
         &mut self,
         request: Option<&RequestId>,
-        act: &RestartAct,
+        command: &RestartCommand,
         at: WallTime,
     ) -> Outcome {
         let restart = self.restart.as_ref();
         let paused =
-            restart.is_some_and(|order| self.procedures.is_paused(ProcedureKind::Restart, &order.request));
-        let Some(order) = &mut self.restart else {
-            return match (act, request) {
-                (RestartAct::Order { nodes, due, in_place }, Some(request)) => {
-                    let order = RestartOrder {
+            restart.is_some_and(|rolling| self.procedures.is_paused(ProcedureKind::Restart, &rolling.request));
+        let Some(rolling) = &mut self.restart else {
+            return match (command, request) {
+                (RestartCommand::Order { nodes, due, in_place }, Some(request)) => {
+                    let rolling = RollingRestart {
                         request: request.clone(),
                         left: nodes.clone(),
                         turn: None,
                         due: *due,
                         in_place: *in_place,
                     };
-                    self.order_restart(order, at)
+                    self.request_restart(rolling, at)
                 }
-                (RestartAct::Order { .. }, None) => {
+                (RestartCommand::Order { .. }, None) => {
                     Err(conflict("no-request", "a restart requires a request ID"))
                 }
                 _ => Ok(Applied::Unchanged),
             };
         };
-        match act {
-            RestartAct::Order { .. } => Err(conflict(
+        match command {
+            RestartCommand::Order { .. } => Err(conflict(
                 "restart-under-way",
                 "a restart is already in progress or scheduled; see \"pgctl status\", or run \"pgctl \
                  restart --cancel\"",
             )),
-            RestartAct::Begin { node } if order.turn.is_none() && order.left.contains(node) && !paused => {
-                order.turn = Some(*node);
-                let stays = order.in_place && self.holder == Some(*node) && self.switchover.is_none();
-                let switchover = order.switchover();
-                if stays {
+            RestartCommand::Begin { node } if rolling.turn.is_none() && rolling.left.contains(node) && !paused => {
+                rolling.turn = Some(*node);
+                let restarts_primary_in_place = rolling.in_place && self.holder == Some(*node) && self.switchover.is_none();
+                let switchover = rolling.switchover_request_id();
+                if restarts_primary_in_place {
                     // Switch over to the same node. Apart from the target, this is an ordinary switchover.
                     self.switchover = Some(Switchover {
                         request: switchover,
@@ -104,70 +104,70 @@ impl ClusterState {
                         since: at,
                     });
                 }
-                self.record(at, "server-restarts", self.name_of(*node));
+                self.record_event(at, "server-restarts", self.name_of(*node));
                 Ok(Applied::Done)
             }
-            RestartAct::Done { node } if order.turn == Some(*node) => {
-                order.turn = None;
-                order.left.remove(node);
-                if order.left.is_empty() {
+            RestartCommand::Done { node } if rolling.turn == Some(*node) => {
+                rolling.turn = None;
+                rolling.left.remove(node);
+                if rolling.left.is_empty() {
                     self.end_restart(true, "all requested servers were restarted".to_owned(), at);
                 }
                 Ok(Applied::Done)
             }
-            RestartAct::Begin { .. } | RestartAct::Done { .. } => Ok(Applied::Unchanged),
-            RestartAct::End { why } => {
-                let left: Vec<String> = order
+            RestartCommand::Begin { .. } | RestartCommand::Done { .. } => Ok(Applied::Unchanged),
+            RestartCommand::End { why } => {
+                let remaining: Vec<String> = rolling
                     .left
                     .clone()
                     .into_iter()
                     .map(|node| self.name_of(node))
                     .collect();
-                self.end_restart(false, format!("{why}; not restarted: {}", left.join(", ")), at);
+                self.end_restart(false, format!("{why}; not restarted: {}", remaining.join(", ")), at);
                 Ok(Applied::Done)
             }
         }
     }
 
-    fn order_restart(&mut self, order: RestartOrder, at: WallTime) -> Outcome {
-        if order.due.is_none() {
-            self.admit(ProcedureKind::Restart)?;
+    fn request_restart(&mut self, rolling: RollingRestart, at: WallTime) -> Outcome {
+        if rolling.due.is_none() {
+            self.check_no_conflict(ProcedureKind::Restart)?;
         }
         let is_data = |node: &NodeId| {
             let member = self.members.get(node);
             member.is_some_and(|member| member.kind == MemberKind::Data)
         };
-        if order.left.is_empty() || !order.left.iter().all(is_data) {
+        if rolling.left.is_empty() || !rolling.left.iter().all(is_data) {
             return Err(conflict(
                 "not-a-data-node",
                 "only data nodes can be restarted; see \"pgctl list\"",
             ));
         }
-        let names: Vec<String> = order.left.iter().map(|node| self.name_of(*node)).collect();
-        self.restart = Some(order);
-        self.record(at, "restart-ordered", names.join(", "));
+        let names: Vec<String> = rolling.left.iter().map(|node| self.name_of(*node)).collect();
+        self.restart = Some(rolling);
+        self.record_event(at, "restart-ordered", names.join(", "));
         Ok(Applied::Done)
     }
 
     fn end_restart(&mut self, succeeded: bool, message: String, at: WallTime) {
-        let Some(order) = self.restart.take() else {
+        let Some(rolling) = self.restart.take() else {
             return;
         };
-        self.record(at, "restart-ended", message.clone());
+        self.record_event(at, "restart-ended", message.clone());
         self.last_restart = Some(RestartOutcome {
-            request: order.request,
+            request: rolling.request,
             succeeded,
             message,
         });
     }
 
     /// Removes a former member from the restart, so that it is not waited for.
-    pub(super) fn forget_restart_of(&mut self, node: NodeId, at: WallTime) {
-        let Some(order) = &mut self.restart else {
+    pub(super) fn remove_from_restart(&mut self, node: NodeId, at: WallTime) {
+        let Some(rolling) = &mut self.restart else {
             return;
         };
-        order.turn.take_if(|turn| *turn == node);
-        if order.left.remove(&node) && order.left.is_empty() {
+        rolling.turn.take_if(|turn| *turn == node);
+        if rolling.left.remove(&node) && rolling.left.is_empty() {
             self.end_restart(true, "all remaining servers were restarted".to_owned(), at);
         }
     }

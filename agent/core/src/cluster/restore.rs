@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The number of finished restores that are retained. A node that missed more is reinitialized.
-const PAST_KEPT: usize = 50;
+const MAX_PAST_RESTORES: usize = 50;
 /// The maximum length of a message from a node, in characters.
 const TEXT_MAX: usize = 2_000;
 
@@ -141,7 +141,7 @@ pub struct PastRestore {
 /// The timeline history that a committed restore started. Only positions in it count: those of the old history are
 /// ahead, but were discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoredLine {
+pub struct RestoredTimeline {
     /// The first epoch after the restore.
     pub epoch: Epoch,
     /// The node that was granted that epoch.
@@ -159,13 +159,13 @@ pub struct Restores {
     /// The latest finished restores, oldest first.
     pub past: Vec<PastRestore>,
     /// The timeline history of the latest committed restore.
-    pub line: Option<RestoredLine>,
+    pub line: Option<RestoredTimeline>,
 }
 
 /// A change to an in-place restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
-pub enum RestoreAct {
+pub enum RestoreCommand {
     /// From an operator: starts a restore, which stops the cluster.
     Begin { node: NodeId, target: RestoreTarget },
     /// From the coordinator: these voters have pledged to the next epoch, so no server of the old one can be writable.
@@ -192,7 +192,7 @@ pub enum RestoreAct {
 impl InPlaceRestore {
     /// Returns whether the server continues replay from the previous target, instead of being restored again.
     #[must_use]
-    pub fn goes_on(&self) -> bool {
+    pub fn continues_replay(&self) -> bool {
         let from = self.stepped_from.as_ref();
         from.is_some_and(|(before, reached)| self.target.is_ahead_of(before, *reached))
     }
@@ -202,25 +202,25 @@ impl Restores {
     /// Returns whether a position that `node` pledged counts. After a committed restore, positions in the old history
     /// do not, however far ahead they are.
     #[must_use]
-    pub fn counts(&self, node: NodeId, position: Position) -> bool {
-        self.line.is_none_or(|line| {
-            position.timeline >= line.timeline || (node == line.node && position <= line.position)
+    pub fn position_counts(&self, node: NodeId, position: Position) -> bool {
+        self.line.is_none_or(|restored| {
+            position.timeline >= restored.timeline || (node == restored.node && position <= restored.position)
         })
     }
 
     /// Returns whether the restore `id` was committed or aborted; `None` if it has not ended.
     #[must_use]
-    pub fn ended(&self, id: &RequestId) -> Option<bool> {
+    pub fn was_committed(&self, id: &RequestId) -> Option<bool> {
         let past = self.past.iter().find(|past| past.id == *id)?;
         Some(past.committed)
     }
 }
 
-fn bounded(text: &str) -> String {
+fn truncate_text(text: &str) -> String {
     text.chars().take(TEXT_MAX).collect()
 }
 
-fn none_running() -> super::Rejected {
+fn no_restore_error() -> super::Rejected {
     conflict(
         "no-restore",
         "no in-place restore is in progress; start one with \"pgctl restore --in-place\"",
@@ -228,15 +228,15 @@ fn none_running() -> super::Rejected {
 }
 
 impl ClusterState {
-    pub(super) fn restore(&mut self, request: Option<&RequestId>, act: &RestoreAct, at: WallTime) -> Outcome {
-        match act {
-            RestoreAct::Begin { node, target } => self.begin_restore(request, *node, target, at),
-            RestoreAct::Stopped { id, released } => self.restore_stopped(id, released, at),
-            RestoreAct::Reached { id, round, reached } => self.restore_reached(id, *round, reached, at),
-            RestoreAct::Trouble { id, round, why } => self.restore_trouble(id, *round, why, at),
-            RestoreAct::Step { target } => self.step_restore(target, at),
-            RestoreAct::Commit { round } => self.commit_restore(*round, at),
-            RestoreAct::Abort { why } => self.abort_restore(why, at),
+    pub(super) fn change_restore(&mut self, request: Option<&RequestId>, command: &RestoreCommand, at: WallTime) -> Outcome {
+        match command {
+            RestoreCommand::Begin { node, target } => self.begin_restore(request, *node, target, at),
+            RestoreCommand::Stopped { id, released } => self.restore_stopped(id, released, at),
+            RestoreCommand::Reached { id, round, reached } => self.restore_reached(id, *round, reached, at),
+            RestoreCommand::Trouble { id, round, why } => self.record_restore_error(id, *round, why, at),
+            RestoreCommand::Step { target } => self.step_restore(target, at),
+            RestoreCommand::Commit { round } => self.commit_restore(*round, at),
+            RestoreCommand::Abort { why } => self.abort_restore(why, at),
         }
     }
 
@@ -256,7 +256,7 @@ impl ClusterState {
                 "cannot restore in place before the cluster is bootstrapped; use \"pgctl restore --into\"",
             ));
         }
-        self.admit(super::ProcedureKind::Restore)?;
+        self.check_no_conflict(super::ProcedureKind::Restore)?;
         let name = self.name_of(node);
         match self.members.get(&node) {
             None => {
@@ -294,7 +294,7 @@ impl ClusterState {
             stepped_from: None,
             trouble: None,
         });
-        self.record(
+        self.record_event(
             at,
             "restore-begins",
             format!("in-place restore started on node \"{name}\"; stopping all servers"),
@@ -303,10 +303,10 @@ impl ClusterState {
     }
 
     fn restore_stopped(&mut self, id: &RequestId, released: &BTreeSet<NodeId>, at: WallTime) -> Outcome {
-        let proven = self.voters.majority(released);
+        let proven = self.voters.is_majority(released);
         let epoch = self.epoch;
         let Some(running) = self.restores.running.as_mut().filter(|running| running.id == *id) else {
-            return Err(none_running());
+            return Err(no_restore_error());
         };
         if running.phase != RestorePhase::Stopping {
             return Ok(Applied::Unchanged);
@@ -320,7 +320,7 @@ impl ClusterState {
         running.phase = RestorePhase::Restoring;
         let node = running.node;
         let name = self.name_of(node);
-        self.record(
+        self.record_event(
             at,
             "restore-stopped",
             format!("writes have stopped; node \"{name}\" is setting its data directory aside and restoring"),
@@ -348,7 +348,7 @@ impl ClusterState {
         running.phase = RestorePhase::Inspecting;
         running.trouble = None;
         let reached = RestoreReached {
-            backup: bounded(&reached.backup),
+            backup: truncate_text(&reached.backup),
             at,
             ..reached.clone()
         };
@@ -358,26 +358,26 @@ impl ClusterState {
             reached.position, reached.backup
         );
         running.reached = Some(reached);
-        self.record(at, "restore-reached", text);
+        self.record_event(at, "restore-reached", text);
         Ok(Applied::Done)
     }
 
-    fn restore_trouble(&mut self, id: &RequestId, round: u32, why: &str, at: WallTime) -> Outcome {
+    fn record_restore_error(&mut self, id: &RequestId, round: u32, why: &str, at: WallTime) -> Outcome {
         let running = self.restores.running.as_mut();
         let Some(running) = running.filter(|running| running.id == *id && running.round == round) else {
-            return Err(none_running());
+            return Err(no_restore_error());
         };
-        let why = bounded(why);
+        let why = truncate_text(why);
         if running.trouble.as_ref() == Some(&why) {
             return Ok(Applied::Unchanged);
         }
         running.trouble = Some(why.clone());
-        self.record(at, "restore-trouble", why);
+        self.record_event(at, "restore-trouble", why);
         Ok(Applied::Done)
     }
 
     fn step_restore(&mut self, target: &RestoreTarget, at: WallTime) -> Outcome {
-        let running = self.restores.running.as_mut().ok_or_else(none_running)?;
+        let running = self.restores.running.as_mut().ok_or_else(no_restore_error)?;
         if !matches!(running.phase, RestorePhase::Restoring | RestorePhase::Inspecting) {
             return Err(conflict(
                 "not-inspecting",
@@ -393,12 +393,12 @@ impl ClusterState {
         running.round = running.round.saturating_add(1);
         running.phase = RestorePhase::Restoring;
         running.trouble = None;
-        self.record(at, "restore-steps", "recovering to a new target".to_owned());
+        self.record_event(at, "restore-steps", "recovering to a new target".to_owned());
         Ok(Applied::Done)
     }
 
     fn commit_restore(&mut self, round: u32, at: WallTime) -> Outcome {
-        let running = self.restores.running.as_mut().ok_or_else(none_running)?;
+        let running = self.restores.running.as_mut().ok_or_else(no_restore_error)?;
         if running.phase == RestorePhase::Committing {
             return Ok(Applied::Unchanged);
         }
@@ -413,7 +413,7 @@ impl ClusterState {
             ));
         }
         running.phase = RestorePhase::Committing;
-        self.record(
+        self.record_event(
             at,
             "restore-commits",
             "transactions after the recovery target are discarded".to_owned(),
@@ -422,11 +422,11 @@ impl ClusterState {
     }
 
     fn abort_restore(&mut self, why: &str, at: WallTime) -> Outcome {
-        let running = self.restores.running.take().ok_or_else(none_running)?;
+        let running = self.restores.running.take().ok_or_else(no_restore_error)?;
         let name = self.name_of(running.node);
         let message = format!(
             "aborted: {}; node \"{name}\" reverts to its previous data directory",
-            bounded(why)
+            truncate_text(why)
         );
         self.end_restore(&running, false, message, at);
         Ok(Applied::Done)
@@ -438,7 +438,7 @@ impl ClusterState {
         } else {
             "restore-aborted"
         };
-        self.record(at, kind, message.clone());
+        self.record_event(at, kind, message.clone());
         self.restores.past.push(PastRestore {
             id: running.id.clone(),
             node: running.node,
@@ -447,7 +447,7 @@ impl ClusterState {
             message,
         });
         let past = &mut self.restores.past;
-        past.drain(..past.len().saturating_sub(PAST_KEPT));
+        past.drain(..past.len().saturating_sub(MAX_PAST_RESTORES));
     }
 
     /// Updates the restore state after a grant. Call it once the new epoch is in the state.
@@ -456,7 +456,7 @@ impl ClusterState {
             && let Some(running) = self.restores.running.take()
         {
             let position = running.reached.as_ref().map(|reached| reached.position);
-            self.restores.line = Some(RestoredLine {
+            self.restores.line = Some(RestoredTimeline {
                 epoch: self.epoch,
                 node: change.to,
                 timeline: self.timeline,
@@ -471,15 +471,15 @@ impl ClusterState {
             );
             self.end_restore(&running, true, message, change.at);
             let why = "the cluster was restored, and the new timeline needs a base backup";
-            self.order_duty(super::DutyKind::Backup, why, change.at);
+            self.request_job(super::JobKind::Backup, why, change.at);
             return;
         }
         // A grant on the old history means that the operator accepted the loss of the restored data.
-        let told = change
+        let pledged_position = change
             .released
             .get(&change.to)
             .and_then(|release| release.position);
-        if told.is_some_and(|position| !self.restores.counts(change.to, position)) {
+        if pledged_position.is_some_and(|position| !self.restores.position_counts(change.to, position)) {
             self.restores.line = None;
         }
     }

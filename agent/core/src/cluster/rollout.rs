@@ -16,7 +16,7 @@ pub const ROLLOUT_BYTES_MAX: usize = 64 << 10;
 /// The maximum length of a stored message, in characters.
 pub(super) const MESSAGE_MAX: usize = 2_000;
 /// The number of finished rollouts that are retained, without their steps.
-pub(super) const PAST_KEPT: usize = 30;
+pub(super) const MAX_PAST_ROLLOUTS: usize = 30;
 
 /// Fields that level 0 agents do not know are serialized only if they are set. Those agents ignore them.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -33,25 +33,25 @@ pub struct RolloutPlan {
     #[serde(default)]
     pub limits: RolloutLimits,
     #[serde(default)]
-    pub cancel_only: CancelOnly,
+    pub cancel_only: CancelFilter,
 }
 
 /// Restricts which blocking sessions a rollout may cancel. If both lists are empty, it may cancel any session that is
 /// not exempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CancelOnly {
+pub struct CancelFilter {
     /// By login role.
     pub roles: Vec<String>,
     /// By `application_name`.
     pub applications: Vec<String>,
 }
 
-impl CancelOnly {
+impl CancelFilter {
     /// Returns whether a session may be canceled.
     #[must_use]
     pub fn allows(&self, role: &str, application: &str) -> bool {
-        let anybody = self.roles.is_empty() && self.applications.is_empty();
-        anybody
+        let is_unrestricted = self.roles.is_empty() && self.applications.is_empty();
+        is_unrestricted
             || self.roles.iter().any(|name| name == role)
             || self.applications.iter().any(|name| name == application)
     }
@@ -167,7 +167,7 @@ pub enum RolloutPhase {
 impl RolloutPhase {
     /// Returns whether the phase is final.
     #[must_use]
-    pub fn ended(self) -> bool {
+    pub fn has_ended(self) -> bool {
         matches!(self, RolloutPhase::Done | RolloutPhase::Aborted)
     }
 
@@ -267,7 +267,7 @@ pub struct Rollouts {
 /// the current epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
-pub enum RolloutAct {
+pub enum RolloutCommand {
     Start {
         plan: RolloutPlan,
     },
@@ -343,7 +343,7 @@ pub enum RolloutAct {
 
 impl RolloutPlan {
     /// Returns why the plan cannot be stored in the replicated state: it is empty or too large.
-    pub(super) fn too_large(&self) -> Option<String> {
+    pub(super) fn size_error(&self) -> Option<String> {
         if self.steps.is_empty() {
             return Some("the script contains no statements".to_owned());
         }
@@ -375,8 +375,8 @@ impl RolloutPlan {
                 .sum();
             texts(&step.sql) + texts(&step.settings) + texts(&step.undo) + locks + class(&step.class)
         });
-        let cancelled = texts(&self.cancel_only.roles) + texts(&self.cancel_only.applications);
-        let bytes = self.name.len() + self.database.len() + cancelled + steps.sum::<usize>();
+        let filter_bytes = texts(&self.cancel_only.roles) + texts(&self.cancel_only.applications);
+        let bytes = self.name.len() + self.database.len() + filter_bytes + steps.sum::<usize>();
         (bytes > ROLLOUT_BYTES_MAX).then(|| {
             format!(
                 "the rollout plan is too large ({}, limit: {}); split the script",
@@ -415,7 +415,7 @@ impl RolloutStep {
 impl Rollout {
     /// Returns the index of the next step; the number of steps if all are done.
     #[must_use]
-    pub fn next(&self) -> u32 {
+    pub fn next_index(&self) -> u32 {
         u32::try_from(self.done.len()).unwrap_or(u32::MAX)
     }
 
@@ -430,14 +430,14 @@ impl Rollout {
         self.done.iter().map(|step| step.stall_ms).max().unwrap_or(0)
     }
 
-    pub(super) fn past(&self) -> PastRollout {
+    pub(super) fn summary(&self) -> PastRollout {
         PastRollout {
             id: self.id.clone(),
             name: self.plan.name.clone(),
             database: self.plan.database.clone(),
             phase: self.phase,
             steps: u32::try_from(self.plan.steps.len()).unwrap_or(u32::MAX),
-            steps_done: self.next(),
+            steps_done: self.next_index(),
             stall_ms: self.longest_stall_ms(),
             message: self.message.clone(),
             since: self.since,

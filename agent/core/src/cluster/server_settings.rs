@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The limit on their total size. They are part of the replicated state, and of each retained settings version.
 const BYTES_MAX: usize = 64 << 10;
 /// The key prefix of a parameter, as in `node.toml`.
-const PARAMETERS: &str = "postgres.parameters.";
+const PARAMETERS_PREFIX: &str = "postgres.parameters.";
 /// A shorter prefix that is also accepted for parameters.
-const SHORT: &str = "postgres.";
+const SHORT_PREFIX: &str = "postgres.";
 const HBA: &str = "postgres.hba";
 const IDENT: &str = "postgres.ident";
 
@@ -47,7 +47,7 @@ impl ServerSettings {
         let parameters = self
             .parameters
             .iter()
-            .map(|(name, value)| (format!("{PARAMETERS}{name}"), value.clone()));
+            .map(|(name, value)| (format!("{PARAMETERS_PREFIX}{name}"), value.clone()));
         let lines = [(HBA, &self.hba), (IDENT, &self.ident)];
         let lines = lines
             .into_iter()
@@ -59,7 +59,7 @@ impl ServerSettings {
     /// Returns whether `key` names a PostgreSQL setting.
     #[must_use]
     pub fn has_key(key: &str) -> bool {
-        key.starts_with(SHORT)
+        key.starts_with(SHORT_PREFIX)
     }
 
     /// Sets `key` to `text`, or removes it. Entries of `pg_hba.conf` and `pg_ident.conf` are separated by line breaks,
@@ -74,7 +74,7 @@ impl ServerSettings {
             HBA => self.hba = lines(),
             IDENT => self.ident = lines(),
             _ => {
-                let name = key.strip_prefix(PARAMETERS).or(key.strip_prefix(SHORT));
+                let name = key.strip_prefix(PARAMETERS_PREFIX).or(key.strip_prefix(SHORT_PREFIX));
                 let name = name.unwrap_or(key).to_ascii_lowercase();
                 match text {
                     Some(value) => drop(self.parameters.insert(name, value.to_owned())),
@@ -87,31 +87,31 @@ impl ServerSettings {
     /// Rejects settings that cannot be written to the configuration files. Only the server can validate parameter names
     /// and values.
     pub(super) fn validate(&self) -> Result<(), SettingsError> {
-        let refused = |key: String, why: &'static str| Err(SettingsError::Server { key, why });
+        let invalid = |key: String, why: &'static str| Err(SettingsError::Server { key, why });
         for (name, value) in &self.parameters {
-            let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.';
-            if name.is_empty() || !name.chars().all(plain) {
-                return refused(
-                    format!("{PARAMETERS}{name}"),
+            let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.';
+            if name.is_empty() || !name.chars().all(is_name_char) {
+                return invalid(
+                    format!("{PARAMETERS_PREFIX}{name}"),
                     "a parameter name can contain only letters, digits, \"_\" and \".\"",
                 );
             }
             if value.contains(['\n', '\r', '\0']) {
-                return refused(
-                    format!("{PARAMETERS}{name}"),
+                return invalid(
+                    format!("{PARAMETERS_PREFIX}{name}"),
                     "a parameter's value must be one line",
                 );
             }
         }
         for (key, lines) in [(HBA, &self.hba), (IDENT, &self.ident)] {
             if lines.iter().any(|line| line.contains(['\n', '\r', '\0'])) {
-                return refused(key.to_owned(), "each entry must be one line");
+                return invalid(key.to_owned(), "each entry must be one line");
             }
         }
         let bytes: usize = self.named().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > BYTES_MAX {
-            return refused(
-                SHORT.trim_end_matches('.').to_owned(),
+            return invalid(
+                SHORT_PREFIX.trim_end_matches('.').to_owned(),
                 "parameters and entries must not exceed 64 KiB in total; use include directives in a \
                  node's \"postgres.hba\"",
             );
@@ -131,7 +131,7 @@ pub struct SettingChange {
 
 impl std::fmt::Display for SettingChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let shown = |value: &Option<String>| match value {
+        let display_value = |value: &Option<String>| match value {
             None => "not set".to_owned(),
             Some(value) if value.is_empty() => "empty".to_owned(),
             Some(value) => redact::setting(&self.key, value).replace('\n', " | "),
@@ -140,8 +140,8 @@ impl std::fmt::Display for SettingChange {
             f,
             "{}: {} -> {}",
             self.key,
-            shown(&self.before),
-            shown(&self.after)
+            display_value(&self.before),
+            display_value(&self.after)
         )
     }
 }
@@ -169,6 +169,6 @@ impl Settings {
     /// Lists the settings that differ in `later`.
     #[must_use]
     pub fn changes_to(&self, later: &Settings) -> Vec<SettingChange> {
-        SettingChange::between(&self.named(), &later.named())
+        SettingChange::between(&self.to_map(), &later.to_map())
     }
 }

@@ -36,7 +36,7 @@ pub enum AssignError {
     },
     /// The value is well formed but out of range.
     #[error(transparent)]
-    Refused(#[from] SettingsError),
+    Invalid(#[from] SettingsError),
 }
 
 macro_rules! number {
@@ -506,10 +506,10 @@ impl Settings {
     /// Returns every setting with its value, in the form that [`Settings::assign`] accepts. Omits the `timing` profile,
     /// which is derived from its parameters.
     #[must_use]
-    pub fn named(&self) -> BTreeMap<String, String> {
-        let own = SETTING_KEYS.iter().filter(|setting| setting.name != "timing");
-        let own = own.map(|setting| (setting.name.to_owned(), setting.value(self)));
-        own.chain(self.postgres.named()).collect()
+    pub fn to_map(&self) -> BTreeMap<String, String> {
+        let cluster_settings = SETTING_KEYS.iter().filter(|setting| setting.name != "timing");
+        let cluster_settings = cluster_settings.map(|setting| (setting.name.to_owned(), setting.value(self)));
+        cluster_settings.chain(self.postgres.named()).collect()
     }
 }
 

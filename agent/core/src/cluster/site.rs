@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The source cluster's servers, and the parameters for connecting to them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OtherSite {
+pub struct SourceSite {
     /// The host and port of each server. One of them is the primary.
     pub servers: Vec<(String, u16)>,
     pub user: String,
@@ -28,13 +28,13 @@ pub struct OtherSite {
     pub slot: Option<String>,
 }
 
-impl std::fmt::Debug for OtherSite {
+impl std::fmt::Debug for SourceSite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "OtherSite({self})")
     }
 }
 
-impl std::fmt::Display for OtherSite {
+impl std::fmt::Display for SourceSite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let servers = self.servers.iter().map(|(host, port)| match host.contains(':') {
             true => format!("[{host}]:{port}"),
@@ -70,8 +70,8 @@ impl SitePhase {
 /// The source and phase of a standby cluster. The standby leader is stored in `ClusterState::creator`, because it
 /// supplies the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Following {
-    pub site: OtherSite,
+pub struct StandbyClusterState {
+    pub site: SourceSite,
     pub phase: SitePhase,
     pub since: WallTime,
 }
@@ -79,9 +79,9 @@ pub struct Following {
 /// A change to the standby cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
-pub enum SiteAct {
+pub enum SiteCommand {
     /// From an operator: follow this source cluster from now on.
-    Follow { site: OtherSite },
+    Follow { site: SourceSite },
     /// From the coordinator: a majority of the voters has released the former primary's epoch.
     Stopped {
         epoch: Epoch,
@@ -93,7 +93,7 @@ pub enum SiteAct {
     TakeOver,
 }
 
-fn not_following() -> Rejected {
+fn not_standby_cluster_error() -> Rejected {
     conflict(
         "follows-nobody",
         "this cluster is not a standby cluster; use \"pgctl site follow\" to make it one",
@@ -103,21 +103,21 @@ fn not_following() -> Rejected {
 impl ClusterState {
     /// Returns whether this cluster's servers are standbys of another cluster.
     #[must_use]
-    pub fn follows_another_site(&self) -> bool {
+    pub fn is_standby_cluster(&self) -> bool {
         let following = self.following.as_ref();
         following.is_some_and(|following| following.phase != SitePhase::Stopping)
     }
 
-    pub(super) fn change_site(&mut self, act: &SiteAct, at: WallTime) -> Outcome {
-        match act {
-            SiteAct::Follow { site } => self.follow_site(site, at),
-            SiteAct::Stopped { epoch, released } => self.site_stopped(*epoch, released, at),
-            SiteAct::Lead { node } => self.lead_site(*node, at),
-            SiteAct::TakeOver => self.take_over(at),
+    pub(super) fn change_site(&mut self, command: &SiteCommand, at: WallTime) -> Outcome {
+        match command {
+            SiteCommand::Follow { site } => self.follow_site(site, at),
+            SiteCommand::Stopped { epoch, released } => self.site_stopped(*epoch, released, at),
+            SiteCommand::Lead { node } => self.set_standby_leader(*node, at),
+            SiteCommand::TakeOver => self.start_site_promotion(at),
         }
     }
 
-    fn follow_site(&mut self, site: &OtherSite, at: WallTime) -> Outcome {
+    fn follow_site(&mut self, site: &SourceSite, at: WallTime) -> Outcome {
         if self.level < UPGRADE_LEVEL {
             return Err(conflict(
                 "not-understood-by-all",
@@ -129,10 +129,10 @@ impl ClusterState {
             if following.phase == SitePhase::TakingOver {
                 following.phase = SitePhase::Following;
             }
-            self.record(at, "site-changed", format!("the source cluster is now {site}"));
+            self.record_event(at, "site-changed", format!("the source cluster is now {site}"));
             return Ok(Applied::Done);
         }
-        self.admit(ProcedureKind::SiteFollow)?;
+        self.check_no_conflict(ProcedureKind::SiteFollow)?;
         if self.holder.is_none() {
             return Err(conflict(
                 "no-primary-yet",
@@ -140,12 +140,12 @@ impl ClusterState {
                  \"cluster.follows\" in node.toml on each node",
             ));
         }
-        self.following = Some(Following {
+        self.following = Some(StandbyClusterState {
             site: site.clone(),
             phase: SitePhase::Stopping,
             since: at,
         });
-        self.record(
+        self.record_event(
             at,
             "site-follows",
             format!("shutting down the primary to become a standby cluster of {site}"),
@@ -154,8 +154,8 @@ impl ClusterState {
     }
 
     fn site_stopped(&mut self, epoch: Epoch, released: &BTreeSet<NodeId>, at: WallTime) -> Outcome {
-        let proven = self.voters.majority(released) && epoch == self.epoch;
-        let following = self.following.as_mut().ok_or_else(not_following)?;
+        let proven = self.voters.is_majority(released) && epoch == self.epoch;
+        let following = self.following.as_mut().ok_or_else(not_standby_cluster_error)?;
         if following.phase != SitePhase::Stopping {
             return Ok(Applied::Unchanged);
         }
@@ -186,13 +186,13 @@ impl ClusterState {
                 self.cancel_job(job, why, at);
             }
         }
-        self.record(at, "site-stopped", text);
+        self.record_event(at, "site-stopped", text);
         Ok(Applied::Done)
     }
 
-    fn lead_site(&mut self, node: NodeId, at: WallTime) -> Outcome {
-        if !self.follows_another_site() {
-            return Err(not_following());
+    fn set_standby_leader(&mut self, node: NodeId, at: WallTime) -> Outcome {
+        if !self.is_standby_cluster() {
+            return Err(not_standby_cluster_error());
         }
         let has_data = |member: &super::Member| member.kind == MemberKind::Data;
         if !self.members.get(&node).is_some_and(has_data) {
@@ -209,14 +209,14 @@ impl ClusterState {
             "node \"{}\" streams from the source cluster and is the upstream of the other nodes",
             self.name_of(node)
         );
-        self.record(at, "site-led", text);
+        self.record_event(at, "site-led", text);
         Ok(Applied::Done)
     }
 
-    fn take_over(&mut self, at: WallTime) -> Outcome {
-        self.admit(ProcedureKind::SitePromote)?;
+    fn start_site_promotion(&mut self, at: WallTime) -> Outcome {
+        self.check_no_conflict(ProcedureKind::SitePromote)?;
         let has_data = self.system_id.is_some();
-        let following = self.following.as_mut().ok_or_else(not_following)?;
+        let following = self.following.as_mut().ok_or_else(not_standby_cluster_error)?;
         match following.phase {
             SitePhase::TakingOver => return Ok(Applied::Unchanged),
             SitePhase::Following if has_data => following.phase = SitePhase::TakingOver,
@@ -233,7 +233,7 @@ impl ClusterState {
                 ));
             }
         }
-        self.record(
+        self.record_event(
             at,
             "site-takes-over",
             "stopping replication from the source cluster for promotion".to_owned(),
@@ -244,7 +244,7 @@ impl ClusterState {
     /// Ends the standby cluster state at the first grant after its promotion.
     pub(super) fn site_after_grant(&mut self, at: WallTime) {
         if let Some(following) = self.following.take() {
-            self.record(
+            self.record_event(
                 at,
                 "site-left",
                 format!(

@@ -1,6 +1,6 @@
 //! [`ClusterState`] and its basic types. Their field names are a stored format.
 
-use super::{HandFence, LeaseVoters, Replica, Settings, StonithProof, SyncRule};
+use super::{ManualFence, LeaseVoters, Replica, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::pg::{Lsn, SystemId, TimelineId};
 use crate::redact::Secret;
@@ -48,18 +48,18 @@ pub struct ClusterState {
     pub maintenance: BTreeSet<NodeId>,
     /// Nodes that an operator has fenced. They can neither hold the lease nor run a server.
     #[serde(default)]
-    pub fenced: BTreeMap<NodeId, HandFence>,
+    pub fenced: BTreeMap<NodeId, ManualFence>,
     pub switchover: Option<Switchover>,
     /// The result of the latest switchover.
     pub last_switchover: Option<SwitchoverOutcome>,
     /// A pending manual failover.
-    pub failover_order: Option<FailoverOrder>,
+    pub failover_order: Option<ManualFailoverRequest>,
     /// Schema change rollouts.
     #[serde(default)]
     pub rollouts: super::Rollouts,
     /// Scheduled jobs.
     #[serde(default)]
-    pub duties: super::Duties,
+    pub duties: super::ScheduledJobs,
     /// In-place restores.
     #[serde(default)]
     pub restores: super::Restores,
@@ -79,8 +79,8 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "is_false")]
     pub auto_standbys: bool,
     /// Whether the servers accept clients. Requires feature level 2.
-    #[serde(default, skip_serializing_if = "super::Admission::is_usual")]
-    pub clients: super::Admission,
+    #[serde(default, skip_serializing_if = "super::ClientAdmission::is_default")]
+    pub clients: super::ClientAdmission,
     /// A major upgrade that is in progress or has finished. Requires feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<super::Upgrade>,
@@ -89,13 +89,13 @@ pub struct ClusterState {
     pub planned_switchover: Option<super::PlannedSwitchover>,
     /// A rolling restart that is in progress or scheduled. Requires feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restart: Option<super::RestartOrder>,
+    pub restart: Option<super::RollingRestart>,
     /// The result of the latest rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_restart: Option<super::RestartOutcome>,
     /// Issued and revoked user credentials. Requires feature level 2.
-    #[serde(default, skip_serializing_if = "super::Accesses::is_empty")]
-    pub accesses: super::Accesses,
+    #[serde(default, skip_serializing_if = "super::CredentialRegistry::is_empty")]
+    pub accesses: super::CredentialRegistry,
     /// Tags set by an operator, which override those in `node.toml`. Requires feature level 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<NodeId, BTreeMap<String, String>>,
@@ -107,16 +107,16 @@ pub struct ClusterState {
     pub maintenance_until: BTreeMap<NodeId, WallTime>,
     /// The history of the settings, oldest first. Requires feature level 2.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
-    pub past_settings: VecDeque<super::PastSettings>,
+    pub past_settings: VecDeque<super::SettingsVersion>,
     /// Aborted upgrades, oldest first. Nodes remove the files of these upgrades, and of no others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upgrades_given_up: Vec<RequestId>,
     /// Set in a standby cluster. Requires feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub following: Option<super::Following>,
+    pub following: Option<super::StandbyClusterState>,
     /// The last epoch before this cluster became a standby cluster. Grants up to it prove nothing about the current
     /// timeline history.
-    #[serde(default, skip_serializing_if = "no_epoch")]
+    #[serde(default, skip_serializing_if = "is_zero_epoch")]
     pub granted_before: Epoch,
     /// No node runs `initdb`, because a data directory will be supplied.
     #[serde(default, skip_serializing_if = "is_false")]
@@ -141,7 +141,7 @@ pub(super) fn is_zero(number: &u64) -> bool {
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn no_epoch(epoch: &Epoch) -> bool {
+fn is_zero_epoch(epoch: &Epoch) -> bool {
     *epoch == Epoch(0)
 }
 
@@ -272,7 +272,7 @@ pub struct SwitchoverOutcome {
 
 /// An operator's request to promote a specific node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FailoverOrder {
+pub struct ManualFailoverRequest {
     pub request: RequestId,
     pub to: NodeId,
     /// The epoch that the failover ends.
@@ -294,9 +294,9 @@ pub struct Event {
 }
 
 /// The maximum lengths of `history`, `events` and `requests`.
-pub(super) const HISTORY_KEPT: usize = 100;
-pub(super) const EVENTS_KEPT: usize = 500;
-pub(super) const REQUESTS_KEPT: usize = 100;
+pub(super) const MAX_HISTORY: usize = 100;
+pub(super) const MAX_EVENTS: usize = 500;
+pub(super) const MAX_REQUESTS: usize = 100;
 
 impl ClusterState {
     /// Looks up a member by name.
@@ -329,29 +329,29 @@ impl ClusterState {
     /// in its place.
     #[must_use]
     pub fn application_name(&self, node: NodeId, epoch: Epoch, data: Option<DataId>) -> String {
-        let name = self.follower_prefix(node, epoch);
+        let name = self.application_name_prefix(node, epoch);
         match data {
-            _ if !self.names_data() => name,
+            _ if !self.uses_data_ids() => name,
             Some(data) => format!("{name}_{data}"),
             None => format!("{name}_unknown"),
         }
     }
 
-    fn follower_prefix(&self, node: NodeId, epoch: Epoch) -> String {
+    fn application_name_prefix(&self, node: NodeId, epoch: Epoch) -> String {
         format!("{}_e{epoch}", self.name_of(node))
     }
 
     /// Returns whether the current rule identifies data directories.
     #[must_use]
-    pub fn names_data(&self) -> bool {
-        self.sync_rule().is_some_and(SyncRule::names_data)
+    pub fn uses_data_ids(&self) -> bool {
+        self.sync_rule().is_some_and(SyncRule::has_data_ids)
     }
 
     /// Returns the data directory that `application_name` identifies, if it is a name of `node` in the current epoch.
     #[must_use]
-    pub fn follower(&self, node: NodeId, application_name: &str) -> Option<Replica> {
-        let rest = application_name.strip_prefix(&self.follower_prefix(node, self.epoch))?;
-        if !self.names_data() {
+    pub fn parse_application_name(&self, node: NodeId, application_name: &str) -> Option<Replica> {
+        let rest = application_name.strip_prefix(&self.application_name_prefix(node, self.epoch))?;
+        if !self.uses_data_ids() {
             return rest.is_empty().then_some(Replica { node, data: None });
         }
         let id = rest.strip_prefix('_').filter(|id| id.len() == 8)?;
@@ -369,7 +369,7 @@ impl ClusterState {
         let streams = |node: NodeId| {
             let mut standbys = standbys.iter().filter(|standby| standby.streaming);
             standbys.any(|standby| {
-                self.follower(node, &standby.application_name)
+                self.parse_application_name(node, &standby.application_name)
                     .is_some_and(|replica| rule.lists(replica))
             })
         };
@@ -409,7 +409,7 @@ impl ClusterState {
 
     /// Returns whether a change of the synchronous rule is in progress, or an older epoch's rule is not yet covered.
     #[must_use]
-    pub fn sync_unsettled(&self) -> bool {
+    pub fn has_multiple_sync_rules(&self) -> bool {
         self.sync.len() > 1
     }
 
@@ -417,12 +417,12 @@ impl ClusterState {
     #[must_use]
     pub fn synchronous_standby_names(&self, rule: &SyncRule) -> String {
         rule.synchronous_standby_names(|id| match rule.data.get(&id) {
-            Some(data) => format!("{}_{data}", self.follower_prefix(id, rule.epoch)),
-            None => self.follower_prefix(id, rule.epoch),
+            Some(data) => format!("{}_{data}", self.application_name_prefix(id, rule.epoch)),
+            None => self.application_name_prefix(id, rule.epoch),
         })
     }
 
-    pub(super) fn record(&mut self, at: WallTime, kind: &str, text: String) {
+    pub(super) fn record_event(&mut self, at: WallTime, kind: &str, text: String) {
         self.events.push_back(Event {
             number: self.next_event,
             at,
@@ -430,7 +430,7 @@ impl ClusterState {
             text,
         });
         self.next_event += 1;
-        while self.events.len() > EVENTS_KEPT {
+        while self.events.len() > MAX_EVENTS {
             self.events.pop_front();
         }
     }

@@ -25,14 +25,14 @@ pub struct SyncRule {
 impl SyncRule {
     /// Returns whether the rule identifies data directories, and not only nodes.
     #[must_use]
-    pub fn names_data(&self) -> bool {
+    pub fn has_data_ids(&self) -> bool {
         !self.data.is_empty()
     }
 
     /// Converts the rule to the form that the promotion gate checks.
     #[must_use]
     pub fn quorum(&self) -> Quorum {
-        Quorum::of(self)
+        Quorum::from_rule(self)
     }
 
     /// Returns whether `replica` is a member.
@@ -44,7 +44,7 @@ impl SyncRule {
     /// Adds the data directory IDs that `data` returns. A member without a known ID is removed, because its name alone
     /// would match any data directory on that node.
     #[must_use]
-    pub fn naming(mut self, data: impl Fn(NodeId) -> Option<DataId>) -> SyncRule {
+    pub fn with_data_ids(mut self, data: impl Fn(NodeId) -> Option<DataId>) -> SyncRule {
         let known = |node: &NodeId| data(*node).map(|data| (*node, data));
         self.data = self
             .members
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_carry_the_epoch_and_an_unmeetable_rule_is_never_empty() {
+    fn names_include_epoch_and_empty_set_is_unsatisfiable() {
         let rule = |k, members: &[u64]| SyncRule {
             epoch: Epoch(5),
             primary: NodeId(1),

@@ -2,13 +2,13 @@
 //! until the cutover, after which replication is reversed for a rollback. Only this cluster's state decides which of
 //! the two serves clients.
 //!
-//! The new cluster's client admission is derived from it ([`Upgrade::new_side`]). Each change has a sequence number, so
+//! The new cluster's client admission is derived from it ([`Upgrade::new_cluster_admission`]). Each change has a sequence number, so
 //! that the new cluster rejects delayed messages. If `pg_upgrade` converts this cluster's files instead, this cluster
 //! is stopped: see [`super::upgrade_in_place`].
 
 use super::apply::{Outcome, conflict};
 use super::{
-    Admission, Applied, ClusterState, ProcedureKind, Transfer, UpgradeHealth, UpgradeOptions, UpgradeUpdate,
+    ClientAdmission, Applied, ClusterState, ProcedureKind, TransferMode, UpgradeHealth, UpgradeOptions, UpgradeUpdate,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::redact::Secret;
@@ -75,7 +75,7 @@ impl UpgradePhase {
 /// An action that an operator requests for an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum UpgradeOrder {
+pub enum UpgradeRequest {
     Cutover,
     Rollback,
     Abort,
@@ -100,7 +100,7 @@ pub struct Upgrade {
     pub password: Secret,
     /// Set if `pg_upgrade` converts the data while clients wait; `None` for logical replication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub transfer: Option<Transfer>,
+    pub transfer: Option<TransferMode>,
     /// Whether the initial copy is a file copy that `pg_upgrade` converts, instead of a row copy.
     #[serde(default, skip_serializing_if = "super::state::is_false")]
     pub copies_files: bool,
@@ -114,7 +114,7 @@ pub struct Upgrade {
     pub since: WallTime,
     pub phase_since: WallTime,
     /// A request that has not been executed yet.
-    pub order: Option<UpgradeOrder>,
+    pub order: Option<UpgradeRequest>,
     /// Whether copying and replication are paused.
     pub paused: bool,
     /// The sequence number of the new cluster's client admission.
@@ -152,7 +152,7 @@ impl std::fmt::Debug for Upgrade {
 /// A change to a major upgrade.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
-pub enum UpgradeAct {
+pub enum UpgradeCommand {
     /// From an operator: starts an upgrade.
     Begin {
         to: u32,
@@ -160,14 +160,14 @@ pub enum UpgradeAct {
         port_offset: u16,
         password: Secret,
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        transfer: Option<Transfer>,
+        transfer: Option<TransferMode>,
         #[serde(default, skip_serializing_if = "super::state::is_false")]
         copies_files: bool,
         #[serde(default, skip_serializing_if = "UpgradeOptions::is_empty")]
         options: UpgradeOptions,
     },
     /// From an operator: requests an action.
-    Order { order: UpgradeOrder },
+    Order { order: UpgradeRequest },
     /// From the executor: enters a phase. `turn` is this cluster's admission sequence number at the start of the step,
     /// so that a delayed command of an earlier attempt is rejected.
     Reach {
@@ -198,17 +198,17 @@ pub enum UpgradeAct {
     Update { id: RequestId, update: UpgradeUpdate },
 }
 
-impl std::fmt::Debug for UpgradeAct {
+impl std::fmt::Debug for UpgradeCommand {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            UpgradeAct::Begin { to, .. } => write!(f, "Begin({to})"),
-            UpgradeAct::Order { order } => write!(f, "Order({order:?})"),
-            UpgradeAct::Reach { phase, .. } => write!(f, "Reach({phase:?})"),
-            UpgradeAct::Note { text, .. } => write!(f, "Note({text})"),
-            UpgradeAct::Gone { .. } => f.write_str("Gone"),
-            UpgradeAct::Stopped { .. } => f.write_str("Stopped"),
-            UpgradeAct::Ended { node, .. } => write!(f, "Ended({node})"),
-            UpgradeAct::Update { update, .. } => write!(f, "Update({update:?})"),
+            UpgradeCommand::Begin { to, .. } => write!(f, "Begin({to})"),
+            UpgradeCommand::Order { order } => write!(f, "Order({order:?})"),
+            UpgradeCommand::Reach { phase, .. } => write!(f, "Reach({phase:?})"),
+            UpgradeCommand::Note { text, .. } => write!(f, "Note({text})"),
+            UpgradeCommand::Gone { .. } => f.write_str("Gone"),
+            UpgradeCommand::Stopped { .. } => f.write_str("Stopped"),
+            UpgradeCommand::Ended { node, .. } => write!(f, "Ended({node})"),
+            UpgradeCommand::Update { update, .. } => write!(f, "Update({update:?})"),
         }
     }
 }
@@ -216,7 +216,7 @@ impl std::fmt::Debug for UpgradeAct {
 impl Upgrade {
     /// Returns whether the new cluster must accept or reject clients.
     #[must_use]
-    pub fn new_side(&self) -> Admission {
+    pub fn new_cluster_admission(&self) -> ClientAdmission {
         let serves = matches!(
             self.phase,
             UpgradePhase::Switched | UpgradePhase::Finishing | UpgradePhase::Finished
@@ -225,36 +225,36 @@ impl Upgrade {
             "this PostgreSQL {} cluster does not accept clients until \"pgctl upgrade cutover\"",
             self.to
         );
-        Admission {
+        ClientAdmission {
             turn: self.new_turn,
             refused: (!serves).then_some(why),
         }
     }
 
     /// Returns whether the phase `to` may follow the current one.
-    fn may_reach(&self, to: UpgradePhase) -> bool {
+    fn may_enter(&self, to: UpgradePhase) -> bool {
         use UpgradePhase::{
             Aborting, Building, Copying, CuttingOver, Finished, Finishing, Following, RollingBack, Switched,
         };
         if self.transfer.is_some() {
-            return self.may_reach_in_place(to);
+            return self.may_enter_in_place(to);
         }
-        let ordered = |order| self.order == Some(order);
+        let requested = |request| self.order == Some(request);
         match (self.phase, to) {
             (Building, Copying) | (Copying, Following) | (Following, Copying) => true,
-            (Following, CuttingOver) => ordered(UpgradeOrder::Cutover),
+            (Following, CuttingOver) => requested(UpgradeRequest::Cutover),
             // The cutover or rollback was completed or reverted.
             (CuttingOver, Switched | Following) | (RollingBack, Following | Switched) => true,
-            (Switched, RollingBack) => ordered(UpgradeOrder::Rollback),
-            (Building | Copying | Following, Aborting) => ordered(UpgradeOrder::Abort),
-            (Switched, Finishing) => ordered(UpgradeOrder::Finish),
+            (Switched, RollingBack) => requested(UpgradeRequest::Rollback),
+            (Building | Copying | Following, Aborting) => requested(UpgradeRequest::Abort),
+            (Switched, Finishing) => requested(UpgradeRequest::Finish),
             (Finishing, Finished) => true,
             _ => false,
         }
     }
 }
 
-pub(super) fn not_now(needed: &str, phase: UpgradePhase) -> super::Rejected {
+pub(super) fn wrong_phase_error(needed: &str, phase: UpgradePhase) -> super::Rejected {
     let message = format!(
         "this command is allowed only {needed}; the upgrade is in phase \"{}\"",
         phase.name()
@@ -262,7 +262,7 @@ pub(super) fn not_now(needed: &str, phase: UpgradePhase) -> super::Rejected {
     conflict("not-in-this-phase", message)
 }
 
-pub(super) fn no_upgrade() -> super::Rejected {
+pub(super) fn no_upgrade_error() -> super::Rejected {
     conflict(
         "no-upgrade",
         "no upgrade is in progress; start one with \"pgctl upgrade start\"",
@@ -273,7 +273,7 @@ impl ClusterState {
     pub(super) fn change_upgrade(
         &mut self,
         request: Option<&RequestId>,
-        act: &UpgradeAct,
+        command: &UpgradeCommand,
         at: WallTime,
     ) -> Outcome {
         if self.level < UPGRADE_LEVEL {
@@ -282,8 +282,8 @@ impl ClusterState {
                 "some agents do not support major upgrades; upgrade the agents listed by \"pgctl status\"",
             ));
         }
-        match act {
-            UpgradeAct::Begin {
+        match command {
+            UpgradeCommand::Begin {
                 to,
                 bin_dir,
                 port_offset,
@@ -292,7 +292,7 @@ impl ClusterState {
                 copies_files,
                 options,
             } => {
-                self.admit(ProcedureKind::Upgrade)?;
+                self.check_no_conflict(ProcedureKind::Upgrade)?;
                 let Some(id) = request else {
                     return Err(conflict("no-request", "an upgrade requires a request ID"));
                 };
@@ -305,7 +305,7 @@ impl ClusterState {
                     );
                     return Err(conflict("upgrade-under-way", message));
                 }
-                self.record(at, "upgrade-begins", format!("to PostgreSQL {to}"));
+                self.record_event(at, "upgrade-begins", format!("to PostgreSQL {to}"));
                 self.upgrade = Some(Upgrade {
                     id: id.clone(),
                     to: *to,
@@ -332,11 +332,11 @@ impl ClusterState {
                 });
                 Ok(Applied::Done)
             }
-            UpgradeAct::Order { order } => self.order_upgrade(*order, at),
-            UpgradeAct::Update { id, update } => self.update_upgrade(id, update, at),
-            UpgradeAct::Stopped { id, released } => self.stopped_for_upgrade(id, released, at),
-            UpgradeAct::Ended { id, node } => self.new_side_ended(id, *node, at),
-            UpgradeAct::Reach {
+            UpgradeCommand::Order { order } => self.request_upgrade_step(*order, at),
+            UpgradeCommand::Update { id, update } => self.update_upgrade(id, update, at),
+            UpgradeCommand::Stopped { id, released } => self.stopped_for_upgrade(id, released, at),
+            UpgradeCommand::Ended { id, node } => self.record_new_agent_stopped(id, *node, at),
+            UpgradeCommand::Reach {
                 id,
                 epoch,
                 turn,
@@ -348,25 +348,25 @@ impl ClusterState {
                         "the cluster state changed after this step started; the step will be reevaluated",
                     ));
                 }
-                self.reach(id, *phase, at)
+                self.advance_upgrade_phase(id, *phase, at)
             }
-            UpgradeAct::Note {
+            UpgradeCommand::Note {
                 id,
                 text,
                 order_dropped,
                 pause_ms,
             } => {
                 if let Some(pause) = pause_ms {
-                    let more = Some(text).filter(|text| !text.is_empty());
-                    let more = more.map_or_else(String::new, |more| format!("; {more}"));
-                    self.record(
+                    let suffix = Some(text).filter(|text| !text.is_empty());
+                    let suffix = suffix.map_or_else(String::new, |suffix| format!("; {suffix}"));
+                    self.record_event(
                         at,
                         "clients-moved",
-                        format!("writes were unavailable for {pause} ms{more}"),
+                        format!("writes were unavailable for {pause} ms{suffix}"),
                     );
                 }
-                let keeps_abort = self.has_lasting_abort();
-                let upgrade = self.upgrade_of(id)?;
+                let keeps_abort = self.has_pending_abort();
+                let upgrade = self.upgrade_mut(id)?;
                 if *order_dropped && !keeps_abort {
                     upgrade.order = None;
                 }
@@ -375,13 +375,13 @@ impl ClusterState {
                     Some(text.chars().take(TEXT_MAX).collect()).filter(|text: &String| !text.is_empty());
                 Ok(Applied::Done)
             }
-            UpgradeAct::Gone { id, epoch } => {
-                let over = *epoch != self.epoch || self.upgrade_of(id)?.phase != UpgradePhase::Aborting;
-                if over {
-                    return Err(no_upgrade());
+            UpgradeCommand::Gone { id, epoch } => {
+                let is_stale = *epoch != self.epoch || self.upgrade_mut(id)?.phase != UpgradePhase::Aborting;
+                if is_stale {
+                    return Err(no_upgrade_error());
                 }
                 self.upgrade = None;
-                self.record(
+                self.record_event(
                     at,
                     "upgrade-given-up",
                     "the upgrade was aborted and cleaned up".to_owned(),
@@ -391,40 +391,40 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn upgrade_of(&mut self, id: &RequestId) -> Result<&mut Upgrade, super::Rejected> {
+    pub(super) fn upgrade_mut(&mut self, id: &RequestId) -> Result<&mut Upgrade, super::Rejected> {
         self.upgrade
             .as_mut()
             .filter(|upgrade| upgrade.id == *id)
-            .ok_or_else(no_upgrade)
+            .ok_or_else(no_upgrade_error)
     }
 
-    fn order_upgrade(&mut self, order: UpgradeOrder, at: WallTime) -> Outcome {
+    fn request_upgrade_step(&mut self, request: UpgradeRequest, at: WallTime) -> Outcome {
         use UpgradePhase::{Building, Copying, Following, Switched};
-        let upgrade = self.upgrade.as_mut().ok_or_else(no_upgrade)?;
+        let upgrade = self.upgrade.as_mut().ok_or_else(no_upgrade_error)?;
         if upgrade.transfer.is_some() {
-            return self.order_upgrade_in_place(order, at);
+            return self.request_in_place_upgrade_step(request, at);
         }
         let before_a_cutover = matches!(upgrade.phase, Building | Copying | Following);
-        let (fits, needed) = match order {
-            UpgradeOrder::Cutover => (
+        let (is_allowed, needed) = match request {
+            UpgradeRequest::Cutover => (
                 upgrade.phase == Following,
                 "while the new cluster replicates from this one",
             ),
-            UpgradeOrder::Rollback => (upgrade.phase == Switched, "after a cutover"),
-            UpgradeOrder::Finish => (upgrade.phase == Switched, "after a cutover"),
-            UpgradeOrder::Abort | UpgradeOrder::Pause | UpgradeOrder::Resume => {
+            UpgradeRequest::Rollback => (upgrade.phase == Switched, "after a cutover"),
+            UpgradeRequest::Finish => (upgrade.phase == Switched, "after a cutover"),
+            UpgradeRequest::Abort | UpgradeRequest::Pause | UpgradeRequest::Resume => {
                 (before_a_cutover, "before a cutover, or after a rollback")
             }
         };
-        if !fits {
-            return Err(not_now(needed, upgrade.phase));
+        if !is_allowed {
+            return Err(wrong_phase_error(needed, upgrade.phase));
         }
-        match order {
-            UpgradeOrder::Pause => upgrade.paused = true,
-            UpgradeOrder::Resume => upgrade.paused = false,
+        match request {
+            UpgradeRequest::Pause => upgrade.paused = true,
+            UpgradeRequest::Resume => upgrade.paused = false,
             _ => {
                 upgrade.paused = false;
-                upgrade.order = Some(order);
+                upgrade.order = Some(request);
             }
         }
         upgrade.note = None;
@@ -433,17 +433,17 @@ impl ClusterState {
 
     /// Returns whether an abort is pending that the result of an already running step must not clear. Agents of lower
     /// levels do clear it, and every node must reach the same state.
-    fn has_lasting_abort(&self) -> bool {
+    fn has_pending_abort(&self) -> bool {
         self.level >= super::UPGRADE_GATE_LEVEL
             && self
                 .upgrade
                 .as_ref()
-                .is_some_and(|it| it.order == Some(UpgradeOrder::Abort))
+                .is_some_and(|it| it.order == Some(UpgradeRequest::Abort))
     }
 
-    fn reach(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
-        let upgrade = self.upgrade_of(id)?;
-        if !upgrade.may_reach(phase) {
+    fn advance_upgrade_phase(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
+        let upgrade = self.upgrade_mut(id)?;
+        if !upgrade.may_enter(phase) {
             let message = format!(
                 "the upgrade cannot enter phase \"{}\" from phase \"{}\"",
                 phase.name(),
@@ -451,17 +451,17 @@ impl ClusterState {
             );
             return Err(conflict("no-such-step", message));
         }
-        self.enter(id, phase, at)
+        self.enter_upgrade_phase(id, phase, at)
     }
 
     /// Enters `phase`. The caller must have checked that the transition is allowed.
-    pub(super) fn enter(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
+    pub(super) fn enter_upgrade_phase(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
         let refused_now = self.clients.refused.clone();
-        let keeps_abort = self.has_lasting_abort();
-        let upgrade = self.upgrade_of(id)?;
-        let served = upgrade.new_side().refused.is_none();
+        let keeps_abort = self.has_pending_abort();
+        let upgrade = self.upgrade_mut(id)?;
+        let served = upgrade.new_cluster_admission().refused.is_none();
         let before = std::mem::replace(&mut upgrade.phase, phase);
-        if served != upgrade.new_side().refused.is_none() {
+        if served != upgrade.new_cluster_admission().refused.is_none() {
             upgrade.new_turn += 1;
             // It described replication in the other direction.
             upgrade.health = None;
@@ -508,8 +508,8 @@ impl ClusterState {
         // Increment the sequence number with every phase, even if admission is unchanged, so that a delayed command of
         // an earlier attempt cannot complete a later one.
         let turn = self.clients.turn + 1;
-        self.set_clients(Admission { turn, refused }, at);
-        self.record(
+        self.set_clients(ClientAdmission { turn, refused }, at);
+        self.record_event(
             at,
             "upgrade",
             format!("to PostgreSQL {to}: {}{why}", phase.name()),

@@ -120,13 +120,13 @@ impl ClusterState {
             let message = "some agents are too old for this; upgrade the agents listed by \"pgctl status\"";
             return Err(conflict("not-understood-by-all", message));
         }
-        let upgrade = self.upgrade_of(id)?;
+        let upgrade = self.upgrade_mut(id)?;
         match update {
             UpgradeUpdate::Accept(names) => upgrade.accepted.clone_from(names),
             UpgradeUpdate::Health(health) => upgrade.health = Some(health.clone()),
             UpgradeUpdate::ForwardPorts(forwards) => {
                 if !matches!(upgrade.phase, UpgradePhase::Following | UpgradePhase::Ready) {
-                    return Err(super::upgrade::not_now("before a cutover", upgrade.phase));
+                    return Err(super::upgrade::wrong_phase_error("before a cutover", upgrade.phase));
                 }
                 upgrade.forwards_ports = *forwards;
             }
@@ -134,7 +134,7 @@ impl ClusterState {
                 self.merge(before, after, at)?;
             }
         }
-        self.upgrade_of(id)?.updates += 1;
+        self.upgrade_mut(id)?.updates += 1;
         Ok(Applied::Done)
     }
 }

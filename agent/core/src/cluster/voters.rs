@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// The voter sets whose majorities support a lease.
 ///
 /// During a membership change there are several, and a renewal or a release needs a majority of *each*. An old set is
-/// dropped only when the lease holder reports that the newest one supports its lease ([`LeaseVoters::settle`]).
+/// dropped only when the lease holder reports that the newest one supports its lease ([`LeaseVoters::drop_old_sets`]).
 /// Otherwise, a holder that is two changes behind could renew with a majority that does not intersect the one that
 /// released its epoch.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl LeaseVoters {
 
     /// Drops the sets that are no longer part of the membership. Returns `false`, and changes nothing, unless `version`
     /// is the latest.
-    pub fn settle(&mut self, version: u64) -> bool {
+    pub fn drop_old_sets(&mut self, version: u64) -> bool {
         if version != self.version {
             return false;
         }
@@ -44,13 +44,13 @@ impl LeaseVoters {
 
     /// Returns whether sets of an older membership still need a majority.
     #[must_use]
-    pub fn unsettled(&self) -> bool {
+    pub fn has_old_sets(&self) -> bool {
         self.sets.len() > self.current
     }
 
     /// Returns whether `nodes` include a majority of every set. Returns `false` if there are no sets.
     #[must_use]
-    pub fn majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    pub fn is_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
         !self.sets.is_empty()
             && self
                 .sets
@@ -84,34 +84,34 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_needed_in_the_old_and_in_the_new_set_until_the_holder_has_moved_on() {
+    fn needs_majority_of_old_set_until_it_is_dropped() {
         let mut voters = LeaseVoters::default();
         voters.install(1, &[set(&[1, 2, 3])], true);
         voters.install(2, &[set(&[1, 2, 3]), set(&[3, 4, 5])], true);
         voters.install(3, &[set(&[3, 4, 5])], true);
         assert!(
-            !voters.majority(&set(&[3, 4, 5])),
+            !voters.is_majority(&set(&[3, 4, 5])),
             "the first set may still support the holder"
         );
-        assert!(voters.majority(&set(&[2, 3, 4])));
+        assert!(voters.is_majority(&set(&[2, 3, 4])));
         assert!(
-            !voters.settle(2),
+            !voters.drop_old_sets(2),
             "a confirmation for an older membership drops nothing"
         );
-        assert!(voters.settle(3));
-        assert!(voters.majority(&set(&[4, 5])));
-        assert!(!voters.unsettled());
+        assert!(voters.drop_old_sets(3));
+        assert!(voters.is_majority(&set(&[4, 5])));
+        assert!(!voters.has_old_sets());
     }
 
     #[test]
     fn no_voters_are_no_majority() {
-        assert!(!LeaseVoters::default().majority(&set(&[1, 2, 3])));
+        assert!(!LeaseVoters::default().is_majority(&set(&[1, 2, 3])));
     }
 
     #[test]
     fn half_is_not_a_majority() {
         let mut voters = LeaseVoters::default();
         voters.install(1, &[set(&[1, 2, 3, 4])], true);
-        assert!(!voters.majority(&set(&[1, 2])));
+        assert!(!voters.is_majority(&set(&[1, 2])));
     }
 }

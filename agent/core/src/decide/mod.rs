@@ -25,7 +25,7 @@ pub struct Decision<A> {
 impl<A> Decision<A> {
     /// Creates a decision without actions.
     #[must_use]
-    pub fn rest(rule: &str) -> Decision<A> {
+    pub fn idle(rule: &str) -> Decision<A> {
         Decision {
             rule: rule.to_owned(),
             actions: Vec::new(),
@@ -36,10 +36,10 @@ impl<A> Decision<A> {
 
     /// Creates a decision with one action.
     #[must_use]
-    pub fn act(rule: &str, action: A) -> Decision<A> {
+    pub fn execute(rule: &str, action: A) -> Decision<A> {
         Decision {
             actions: vec![action],
-            ..Decision::rest(rule)
+            ..Decision::idle(rule)
         }
     }
 
@@ -48,13 +48,13 @@ impl<A> Decision<A> {
     pub fn wait(rule: &str, reason: Reason) -> Decision<A> {
         Decision {
             reasons: vec![reason],
-            ..Decision::rest(rule)
+            ..Decision::idle(rule)
         }
     }
 
     /// Adds a check to the explanation.
     #[must_use]
-    pub fn because(mut self, reason: Reason) -> Decision<A> {
+    pub fn with_reason(mut self, reason: Reason) -> Decision<A> {
         self.reasons.push(reason);
         self
     }
@@ -68,7 +68,7 @@ impl<A> Decision<A> {
 
     /// Sets the time at which to decide again.
     #[must_use]
-    pub fn again(mut self, at: MonoTime, why: &str) -> Decision<A> {
+    pub fn recheck_at(mut self, at: MonoTime, why: &str) -> Decision<A> {
         self.wake_at = Some((at, why.to_owned()));
         self
     }

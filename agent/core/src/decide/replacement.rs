@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn at_most_one_node_moves_and_never_while_another_is_unhealthy() {
+    fn nodes_move_one_at_a_time_while_others_are_healthy() {
         // Every combination of primary, moved nodes and healthy nodes.
         for bits in 0..3 * 64 {
             let member = |at: usize| Candidate {

@@ -1,8 +1,8 @@
 //! JSON response bodies. Fields use Patroni's names where Patroni has an equivalent; the others are under the `pgctl`
 //! key.
 
-use super::checks::Facts;
-use super::{HealthSnapshot, Instants, patroni_bodies};
+use super::checks::RequestContext;
+use super::{HealthSnapshot, RequestTime, patroni_bodies};
 use crate::cluster::{Member, MemberKind};
 use crate::ids::NodeId;
 use crate::reason::Reason;
@@ -12,9 +12,9 @@ use serde_json::{Map, Value, json};
 /// Even the times of these are not shown without authentication.
 const PRIVATE_EVENTS: [&str; 3] = ["access-", "invitation-", "passwords-"];
 
-/// Describes this node. `shut` is the check that caused a 503, if any.
-pub(super) fn node(snapshot: &HealthSnapshot, now: Instants, shut: Option<&Reason>) -> Value {
-    let facts = Facts { snapshot, now };
+/// Describes this node. `failed_check` is the check that caused a 503, if any.
+pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Option<&Reason>) -> Value {
+    let facts = RequestContext { snapshot, now };
     let state = &snapshot.state;
     let mut body = Map::new();
     let pg = snapshot.probe.as_ref().map(|probe| probe.pg.as_ref());
@@ -56,10 +56,10 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: Instants, shut: Option<&Reaso
         "patroni".to_owned(),
         json!({ "version": patroni_bodies::VERSION, "scope": state.name, "name": snapshot.name }),
     );
-    body.insert("pgctl".to_owned(), own_facts(&facts));
+    body.insert("pgctl".to_owned(), pgctl_section(&facts));
     body.insert(
         "reason".to_owned(),
-        shut.map_or(
+        failed_check.map_or(
             Value::Null,
             |reason| json!({ "id": reason.id, "found": reason.found }),
         ),
@@ -67,7 +67,7 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: Instants, shut: Option<&Reaso
     Value::Object(body)
 }
 
-fn own_facts(facts: &Facts<'_>) -> Value {
+fn pgctl_section(facts: &RequestContext<'_>) -> Value {
     let snapshot = facts.snapshot;
     let state = &snapshot.state;
     json!({
@@ -75,7 +75,7 @@ fn own_facts(facts: &Facts<'_>) -> Value {
         "node": snapshot.node,
         "epoch": state.epoch,
         "holder": state.holder.map(|node| state.name_of(node)),
-        "lease_left_ms": facts.lease_left().map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+        "lease_left_ms": facts.lease_remaining().map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
         "gate_open": snapshot.gate_open,
         "fencing": snapshot.fencing,
         "probe_age_ms": facts.probe_age().map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
@@ -144,8 +144,8 @@ fn replication_state(standby: &StandbyView) -> &'static str {
 }
 
 /// Lists the members in the format of Patroni's `/cluster`.
-pub(super) fn cluster(snapshot: &HealthSnapshot, now: Instants) -> Value {
-    let facts = Facts { snapshot, now };
+pub(super) fn cluster(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
+    let facts = RequestContext { snapshot, now };
     let members: Vec<Value> = snapshot
         .state
         .members
@@ -170,19 +170,19 @@ pub(super) fn cluster(snapshot: &HealthSnapshot, now: Instants) -> Value {
 }
 
 fn scheduled_restart(snapshot: &HealthSnapshot, node: NodeId) -> Option<Value> {
-    let order = snapshot
+    let restart = snapshot
         .state
         .restart
         .as_ref()
-        .filter(|order| order.left.contains(&node))?;
-    Some(json!({ "schedule": patroni_bodies::time(order.due?) }))
+        .filter(|restart| restart.left.contains(&node))?;
+    Some(json!({ "schedule": patroni_bodies::time(restart.due?) }))
 }
 
 /// Returns the safety assessment, the running procedures and the latest events. Message texts are omitted because they
 /// can quote SQL, paths and user names.
-pub(super) fn safety(snapshot: &HealthSnapshot, now: Instants) -> Value {
+pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     let state = &snapshot.state;
-    let max_age = Facts { snapshot, now }.max_age();
+    let max_age = RequestContext { snapshot, now }.max_age();
     let safety = super::assess(state, |node| {
         snapshot
             .view
@@ -217,13 +217,13 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: Instants) -> Value {
     })
 }
 
-fn member_row(facts: &Facts<'_>, node: NodeId, member: &Member) -> Value {
+fn member_row(facts: &RequestContext<'_>, node: NodeId, member: &Member) -> Value {
     let state = &facts.snapshot.state;
     let report = facts.snapshot.view.reports.get(&node);
     let age = report.map(|(at, _)| facts.now.mono.since(*at));
-    let known = age.is_some_and(|age| age <= facts.max_age());
+    let is_fresh = age.is_some_and(|age| age <= facts.max_age());
     let pg = report
-        .filter(|_| known)
+        .filter(|_| is_fresh)
         .and_then(|(_, report)| report.pg.as_ref());
     let (host, port) = member.postgres.rsplit_once(':').unwrap_or(("", ""));
     let in_sync = state
@@ -235,8 +235,8 @@ fn member_row(facts: &Facts<'_>, node: NodeId, member: &Member) -> Value {
         (MemberKind::Data, false) if in_sync => "quorum_standby",
         (MemberKind::Data, false) => "replica",
     };
-    let shown = match (member.kind, pg) {
-        (MemberKind::Witness, _) if known => "running",
+    let member_state = match (member.kind, pg) {
+        (MemberKind::Witness, _) if is_fresh => "running",
         (
             _,
             Some(PgObservation {
@@ -250,7 +250,7 @@ fn member_row(facts: &Facts<'_>, node: NodeId, member: &Member) -> Value {
     let mut row = Map::new();
     row.insert("name".to_owned(), json!(member.name));
     row.insert("role".to_owned(), json!(role));
-    row.insert("state".to_owned(), json!(shown));
+    row.insert("state".to_owned(), json!(member_state));
     row.insert(
         "api_url".to_owned(),
         json!(format!("http://{}/patroni", member.http)),
@@ -265,7 +265,7 @@ fn member_row(facts: &Facts<'_>, node: NodeId, member: &Member) -> Value {
         );
         if state.holder != Some(node) {
             let lag = facts
-                .holder_end()
+                .reported_primary_lsn()
                 .zip(position)
                 .map(|(end, here)| end.bytes_since(here.lsn));
             row.insert("lag".to_owned(), lag.map_or(json!("unknown"), |lag| json!(lag)));

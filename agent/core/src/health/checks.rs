@@ -1,11 +1,11 @@
 //! The checks behind each status code. Each failed check is a [`Reason`] with its own ID.
 
 use super::last_known::Streaming;
-use super::{Endpoint, HealthSnapshot, Instants, Query};
+use super::{Endpoint, HealthSnapshot, RequestTime, Query};
 use crate::cluster::{MemberKind, Membership};
 use crate::pg::Lsn;
 use crate::reason::Reason;
-use crate::units::{Size, Span};
+use crate::units::{Size, HumanDuration};
 use crate::view::{Server, StandbyView};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub const PROBE_MAX_AGE: Duration = Duration::from_secs(3);
 
 /// `/primary` returns 503 during the last tenth of the lease, so that a client that got a 200 has time to reach the
 /// server.
-pub const LEASE_MARGIN_PART: u32 = 10;
+pub const LEASE_MARGIN_DIVISOR: u32 = 10;
 
 /// How long a standby stays eligible for readers after it last streamed, during a change of primary or slow probes.
 const READER_GRACE: Duration = Duration::from_secs(30);
@@ -22,32 +22,32 @@ const READER_GRACE: Duration = Duration::from_secs(30);
 type Check = Result<(), Reason>;
 
 /// Returns the first check of `endpoint` that fails, or `None` if the response is 200.
-pub(super) fn first_shut(
+pub(super) fn first_failed_check(
     endpoint: Endpoint,
     query: &Query,
     snapshot: &HealthSnapshot,
-    now: Instants,
+    now: RequestTime,
 ) -> Option<Reason> {
-    let facts = Facts { snapshot, now };
+    let facts = RequestContext { snapshot, now };
     if let Err(reason) = facts.member(endpoint) {
         return Some(reason);
     }
-    let met = match endpoint {
+    let result = match endpoint {
         // As in Patroni, tags only select among standbys and do not apply to the primary.
         Endpoint::Primary => facts.primary(),
         Endpoint::Leader => facts.leader(),
-        Endpoint::StandbyLeader => facts.leads_site().map(drop),
-        Endpoint::Replica => facts.tagged(query).and_then(|()| facts.replica(query)),
+        Endpoint::StandbyLeader => facts.standby_leader().map(drop),
+        Endpoint::Replica => facts.matches_tags(query).and_then(|()| facts.replica(query)),
         Endpoint::ReadOnly => facts
-            .tagged(query)
+            .matches_tags(query)
             .and_then(|()| facts.primary().or_else(|_| facts.replica(query))),
-        Endpoint::Sync | Endpoint::Quorum => facts.tagged(query).and_then(|()| facts.sync(query)),
+        Endpoint::Sync | Endpoint::Quorum => facts.matches_tags(query).and_then(|()| facts.sync(query)),
         Endpoint::ReadOnlySync | Endpoint::ReadOnlyQuorum => facts
-            .tagged(query)
+            .matches_tags(query)
             .and_then(|()| facts.primary().or_else(|_| facts.sync(query))),
-        Endpoint::Async => facts.tagged(query).and_then(|()| facts.asynchronous(query)),
-        Endpoint::Health => facts.server_answers(),
-        Endpoint::Liveness => facts.loop_turns(),
+        Endpoint::Async => facts.matches_tags(query).and_then(|()| facts.asynchronous(query)),
+        Endpoint::Health => facts.server_responds(),
+        Endpoint::Liveness => facts.loop_is_alive(),
         Endpoint::Readiness => facts.ready(query),
         Endpoint::Node
         | Endpoint::Cluster
@@ -57,20 +57,20 @@ pub(super) fn first_shut(
         | Endpoint::Safety
         | Endpoint::Ui => Ok(()),
     };
-    met.err()
+    result.err()
 }
 
-fn shut(id: &str, found: impl Into<String>) -> Reason {
-    Reason::shut(id, found, "")
+fn blocked(id: &str, found: impl Into<String>) -> Reason {
+    Reason::blocked(id, found, "")
 }
 
 /// A snapshot and the time of the request. The methods evaluate the individual checks.
-pub(super) struct Facts<'a> {
+pub(super) struct RequestContext<'a> {
     pub(super) snapshot: &'a HealthSnapshot,
-    pub(super) now: Instants,
+    pub(super) now: RequestTime,
 }
 
-impl<'a> Facts<'a> {
+impl<'a> RequestContext<'a> {
     /// Returns the age beyond which a probe or a loop iteration is stale.
     pub(super) fn max_age(&self) -> Duration {
         PROBE_MAX_AGE.max(self.snapshot.state.settings.timing.lease())
@@ -90,7 +90,7 @@ impl<'a> Facts<'a> {
     }
 
     /// Returns the remaining lease time (zero after expiration) if this node holds the lease of the latest epoch.
-    pub(super) fn lease_left(&self) -> Option<Duration> {
+    pub(super) fn lease_remaining(&self) -> Option<Duration> {
         let state = &self.snapshot.state;
         let lease = self.snapshot.lease?;
         let mine = lease.epoch == state.epoch && state.holder == Some(self.snapshot.node);
@@ -101,7 +101,7 @@ impl<'a> Facts<'a> {
     pub(super) fn fresh_server(&self) -> Result<&'a Server, Reason> {
         const ID: &str = "probe-is-fresh";
         let Some(probe) = &self.snapshot.probe else {
-            return Err(shut(
+            return Err(blocked(
                 ID,
                 if self.is_witness() {
                     "a witness does not run PostgreSQL"
@@ -112,7 +112,7 @@ impl<'a> Facts<'a> {
         };
         let age = self.now.mono.since(probe.at);
         if age > self.max_age() {
-            return Err(shut(ID, format!("the server was last probed {} ago", Span(age))));
+            return Err(blocked(ID, format!("the server was last probed {} ago", HumanDuration(age))));
         }
         Ok(&probe.pg.server)
     }
@@ -136,35 +136,35 @@ impl<'a> Facts<'a> {
             Membership::Member if !state.was_removed(*node) => Ok(()),
             // A valid lease needs no further evidence, and `/health` describes only the server.
             Membership::Unchecked if endpoint == Endpoint::Health || self.leader().is_ok() => Ok(()),
-            Membership::Unchecked => Err(shut(
+            Membership::Unchecked => Err(blocked(
                 ID,
                 "the agent has not yet checked that this node is still a member",
             )),
             Membership::Member | Membership::Removed => {
-                Err(shut(ID, "this node was removed from the cluster"))
+                Err(blocked(ID, "this node was removed from the cluster"))
             }
         }
     }
 
     /// Fails while the cluster rejects connections, so that load balancers send no clients.
-    fn lets_clients_in(&self) -> Check {
+    fn accepts_clients(&self) -> Check {
         match &self.snapshot.state.clients.refused {
             None => Ok(()),
-            Some(why) => Err(shut("clients-are-let-in", why.clone())),
+            Some(why) => Err(blocked("clients-are-let-in", why.clone())),
         }
     }
 
     fn primary(&self) -> Check {
         self.leader()?;
-        self.lets_clients_in()?;
+        self.accepts_clients()?;
         if !self.snapshot.gate_open {
-            return Err(shut(
+            return Err(blocked(
                 "client-gate-is-open",
                 "the synchronous set has not yet confirmed a write in this epoch",
             ));
         }
         if self.primary_is_read_only()? {
-            return Err(shut("server-takes-writes", "default_transaction_read_only is on"));
+            return Err(blocked("server-takes-writes", "default_transaction_read_only is on"));
         }
         Ok(())
     }
@@ -173,17 +173,17 @@ impl<'a> Facts<'a> {
         const ID: &str = "lease-is-held";
         let state = &self.snapshot.state;
         if self.snapshot.fencing {
-            return Err(shut("not-fencing", "this node is fencing its server"));
+            return Err(blocked("not-fencing", "this node is fencing its server"));
         }
-        let Some(left) = self.lease_left() else {
+        let Some(left) = self.lease_remaining() else {
             let holder = state
                 .holder
                 .map_or_else(|| "no node".to_owned(), |node| state.name_of(node));
-            return Err(shut(ID, format!("epoch {} is held by {holder}", state.epoch)));
+            return Err(blocked(ID, format!("epoch {} is held by {holder}", state.epoch)));
         };
-        let margin = state.settings.timing.lease() / LEASE_MARGIN_PART;
+        let margin = state.settings.timing.lease() / LEASE_MARGIN_DIVISOR;
         if left <= margin {
-            return Err(shut(
+            return Err(blocked(
                 ID,
                 format!(
                     "the lease expires in {} ms, too soon to accept clients",
@@ -196,17 +196,17 @@ impl<'a> Facts<'a> {
 
     /// Returns the server's state if this node is the standby leader, which streams from the source cluster on behalf
     /// of the others.
-    pub(super) fn leads_site(&self) -> Result<&'a StandbyView, Reason> {
+    pub(super) fn standby_leader(&self) -> Result<&'a StandbyView, Reason> {
         const ID: &str = "receives-from-another-site";
         let state = &self.snapshot.state;
         match state.creator {
-            _ if !state.follows_another_site() => Err(shut(ID, "this cluster is not a standby cluster")),
+            _ if !state.is_standby_cluster() => Err(blocked(ID, "this cluster is not a standby cluster")),
             Some(lead) if lead == self.snapshot.node => self.standby(),
-            Some(lead) => Err(shut(
+            Some(lead) => Err(blocked(
                 ID,
                 format!("node \"{}\" is the standby leader", state.name_of(lead)),
             )),
-            None => Err(shut(
+            None => Err(blocked(
                 ID,
                 "no node has been chosen to stream from the source cluster yet",
             )),
@@ -220,15 +220,15 @@ impl<'a> Facts<'a> {
     fn primary_is_read_only(&self) -> Result<bool, Reason> {
         match self.fresh_server()? {
             Server::Primary(primary) => Ok(primary.read_only),
-            Server::Unresponsive { .. } if self.postmaster_runs() => Ok(self.snapshot.last_known.read_only),
-            other => Err(shut(
+            Server::Unresponsive { .. } if self.postmaster_is_running() => Ok(self.snapshot.last_known.read_only),
+            other => Err(blocked(
                 "server-is-primary",
-                format!("the server is {}", condition(other)),
+                format!("the server is {}", describe_state(other)),
             )),
         }
     }
 
-    fn postmaster_runs(&self) -> bool {
+    fn postmaster_is_running(&self) -> bool {
         self.snapshot
             .probe
             .as_ref()
@@ -247,7 +247,7 @@ impl<'a> Facts<'a> {
                 && report
                     .holder
                     .is_some_and(|held| held.epoch == last.epoch && held.gate_open)
-                && self.holder_end().is_some()
+                && self.reported_primary_lsn().is_some()
         });
         (!same_primary_serves && self.now.mono.since(last.at) <= READER_GRACE).then_some(last)
     }
@@ -255,16 +255,16 @@ impl<'a> Facts<'a> {
     fn streams_for_readers(&self, standby: &StandbyView) -> Check {
         match self.reader_grace() {
             Some(_) => Ok(()),
-            None => streams(standby),
+            None => is_streaming(standby),
         }
     }
 
     fn standby(&self) -> Result<&'a StandbyView, Reason> {
         match self.fresh_server()? {
             Server::Standby(standby) => Ok(standby),
-            other => Err(shut(
+            other => Err(blocked(
                 "server-is-standby",
-                format!("the server is {}", condition(other)),
+                format!("the server is {}", describe_state(other)),
             )),
         }
     }
@@ -272,14 +272,14 @@ impl<'a> Facts<'a> {
     /// Overload slows the status query on all standbys together, and rejecting them would leave readers no node. The
     /// lag is unknown meanwhile.
     fn tolerates_slow_standby(&self, query: &Query) -> bool {
-        let known = self.snapshot.last_known;
-        let last = if query.streaming && known.disconnected {
+        let last_known = self.snapshot.last_known;
+        let last = if query.streaming && last_known.disconnected {
             self.reader_grace()
         } else {
-            known.streaming
+            last_known.streaming
         };
         matches!(self.fresh_server(), Ok(Server::Unresponsive { .. }))
-            && self.postmaster_runs()
+            && self.postmaster_is_running()
             && query.lag_bytes.is_none()
             && last.is_some_and(|last| self.now.mono.since(last.at) <= READER_GRACE)
     }
@@ -293,19 +293,19 @@ impl<'a> Facts<'a> {
         if query.streaming {
             self.streams_for_readers(standby)?;
         }
-        self.near_enough(standby, query.lag_bytes, query.by_received)
+        self.lag_within_limit(standby, query.lag_bytes, query.by_received)
     }
 
     fn accepts_readers(&self) -> Check {
-        self.lets_clients_in()?;
+        self.accepts_clients()?;
         if self.snapshot.state.restores.running.is_some() {
-            return Err(shut(
+            return Err(blocked(
                 "no-restore-in-the-way",
                 "an in-place restore is in progress: the data is for inspection only",
             ));
         }
-        if !self.snapshot.state.takes_readers(self.snapshot.node) {
-            return Err(shut(
+        if !self.snapshot.state.serves_reads(self.snapshot.node) {
+            return Err(blocked(
                 "takes-load",
                 "tag \"noloadbalance\" or \"delay\" excludes this node from read load balancing",
             ));
@@ -315,11 +315,11 @@ impl<'a> Facts<'a> {
 
     fn sync(&self, query: &Query) -> Check {
         self.replica(query)?;
-        streams(self.standby()?)?;
+        is_streaming(self.standby()?)?;
         if self.in_synchronous_set() {
             Ok(())
         } else {
-            Err(shut(
+            Err(blocked(
                 "in-synchronous-set",
                 "this node is not in the synchronous set",
             ))
@@ -329,7 +329,7 @@ impl<'a> Facts<'a> {
     fn asynchronous(&self, query: &Query) -> Check {
         self.replica(query)?;
         if self.in_synchronous_set() {
-            Err(shut(
+            Err(blocked(
                 "outside-synchronous-set",
                 "this node is in the synchronous set",
             ))
@@ -338,30 +338,30 @@ impl<'a> Facts<'a> {
         }
     }
 
-    fn server_answers(&self) -> Check {
+    fn server_responds(&self) -> Check {
         match self.fresh_server()? {
             Server::Primary(_) | Server::Standby(_) => Ok(()),
-            other => Err(shut(
+            other => Err(blocked(
                 "server-answers",
-                format!("the server is {}", condition(other)),
+                format!("the server is {}", describe_state(other)),
             )),
         }
     }
 
-    fn loop_turns(&self) -> Check {
+    fn loop_is_alive(&self) -> Check {
         // An operator who paused automation may be debugging the agent, so a liveness probe must not get it restarted.
         if self.snapshot.state.pause.is_some() || self.loop_age() <= self.max_age() {
             return Ok(());
         }
-        Err(shut(
+        Err(blocked(
             "loop-turns",
-            format!("the agent's control loop last ran {} ago", Span(self.loop_age())),
+            format!("the agent's control loop last ran {} ago", HumanDuration(self.loop_age())),
         ))
     }
 
     fn ready(&self, query: &Query) -> Check {
         if self.is_witness() {
-            return self.loop_turns();
+            return self.loop_is_alive();
         }
         let Err(not_primary) = self.primary() else {
             return Ok(());
@@ -374,47 +374,47 @@ impl<'a> Facts<'a> {
         let bound = query
             .lag_bytes
             .unwrap_or(self.snapshot.state.settings.max_lag_bytes);
-        self.near_enough(standby, Some(bound), query.by_received)
+        self.lag_within_limit(standby, Some(bound), query.by_received)
     }
 
-    fn tagged(&self, query: &Query) -> Check {
+    fn matches_tags(&self, query: &Query) -> Check {
         if query.tags.is_empty() {
             return Ok(());
         }
         let tags = self.snapshot.state.tags_of(self.snapshot.node);
-        for (name, wanted) in &query.tags {
+        for (name, expected) in &query.tags {
             let found = tags.get(name);
-            if found != Some(wanted) {
+            if found != Some(expected) {
                 let found = found.map_or("not set", String::as_str);
-                return Err(shut(
+                return Err(blocked(
                     "tags-match",
-                    format!("tag \"{name}\" is {found}, expected {wanted}"),
+                    format!("tag \"{name}\" is {found}, expected {expected}"),
                 ));
             }
         }
         Ok(())
     }
 
-    fn near_enough(&self, standby: &StandbyView, bound: Option<u64>, by_received: bool) -> Check {
+    fn lag_within_limit(&self, standby: &StandbyView, max_lag_bytes: Option<u64>, by_received: bool) -> Check {
         const ID: &str = "lag-is-within-bound";
-        let Some(bound) = bound else { return Ok(()) };
-        let here = if by_received {
+        let Some(max_lag_bytes) = max_lag_bytes else { return Ok(()) };
+        let standby_lsn = if by_received {
             standby.position.lsn
         } else {
             standby.replay
         };
         let last_end = self.reader_grace().map(|last| last.upstream_end);
-        match self.primary_end(standby).or(last_end) {
-            None => Err(shut(
+        match self.primary_lsn(standby).or(last_end) {
+            None => Err(blocked(
                 ID,
                 "replication lag is unknown: the primary has not reported its WAL position",
             )),
-            Some(end) if end.bytes_since(here) > bound => Err(shut(
+            Some(end) if end.bytes_since(standby_lsn) > max_lag_bytes => Err(blocked(
                 ID,
                 format!(
                     "the standby is {} behind (limit: {})",
-                    Size(end.bytes_since(here)),
-                    Size(bound)
+                    Size(end.bytes_since(standby_lsn)),
+                    Size(max_lag_bytes)
                 ),
             )),
             Some(_) => Ok(()),
@@ -422,13 +422,13 @@ impl<'a> Facts<'a> {
     }
 
     /// Returns the primary's highest known end of WAL, from the lease holder's report or from the local WAL receiver.
-    pub(super) fn primary_end(&self, standby: &StandbyView) -> Option<Lsn> {
-        let told = standby.receiver.as_ref().map(|receiver| receiver.latest_end);
-        self.holder_end().max(told)
+    pub(super) fn primary_lsn(&self, standby: &StandbyView) -> Option<Lsn> {
+        let from_receiver = standby.receiver.as_ref().map(|receiver| receiver.latest_end);
+        self.reported_primary_lsn().max(from_receiver)
     }
 
     /// Returns the end of WAL from the lease holder's latest report, if its server is a primary.
-    pub(super) fn holder_end(&self) -> Option<Lsn> {
+    pub(super) fn reported_primary_lsn(&self) -> Option<Lsn> {
         let (_, report) = self.snapshot.view.reports.get(&self.snapshot.state.holder?)?;
         match &report.pg.as_ref()?.server {
             Server::Primary(primary) => Some(primary.position.lsn),
@@ -443,7 +443,7 @@ impl<'a> Facts<'a> {
     }
 }
 
-fn streams(standby: &StandbyView) -> Check {
+fn is_streaming(standby: &StandbyView) -> Check {
     if standby
         .receiver
         .as_ref()
@@ -451,12 +451,12 @@ fn streams(standby: &StandbyView) -> Check {
     {
         Ok(())
     } else {
-        Err(shut("streams", "the standby is not streaming from its upstream"))
+        Err(blocked("streams", "the standby is not streaming from its upstream"))
     }
 }
 
 /// Describes a server's state in a few words.
-pub(super) fn condition(server: &Server) -> String {
+pub(super) fn describe_state(server: &Server) -> String {
     match server {
         Server::NoData => "not initialized".to_owned(),
         Server::Unusable { why } => format!("unusable: {why}"),

@@ -79,7 +79,7 @@ impl Endpoint {
 
     /// Returns the endpoint for a path. One trailing slash is ignored.
     #[must_use]
-    pub fn of_path(path: &str) -> Option<Endpoint> {
+    pub fn from_path(path: &str) -> Option<Endpoint> {
         let path = if path.len() > 1 {
             path.strip_suffix('/').unwrap_or(path)
         } else {

@@ -1,19 +1,19 @@
 //! `/metrics`, in the Prometheus text format. Names end in their unit, and every series has the labels `scope` and
 //! `name`.
 
-use super::checks::Facts;
-use super::page::{Page, count, seconds, truth};
-use super::{HealthSnapshot, Instants};
-use crate::cluster::{Cause, Drilled, DutyKind, DutyOutcome, DutyRecord};
-use crate::decide::node::AILMENTS;
+use super::checks::RequestContext;
+use super::prometheus::{MetricsPage, count, seconds, from_bool};
+use super::{HealthSnapshot, RequestTime};
+use crate::cluster::{Cause, DrilledBackup, JobKind, JobOutcome, JobRecord};
+use crate::decide::node::HEALTH_CHECKS;
 use crate::view::{Server, StandbyConnection, StandbyView};
-use crate::vitals::{Disk, Pulse, Vitals};
+use crate::probe_results::{Disk, ProbeStatus, ProbeResults};
 use std::time::Duration;
 
 /// Renders all series of this node.
-pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
-    let facts = Facts { snapshot, now };
-    let mut page = Page::new(&snapshot.state.name, &snapshot.name);
+pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
+    let facts = RequestContext { snapshot, now };
+    let mut page = MetricsPage::new(&snapshot.state.name, &snapshot.name);
     agent(&mut page, &facts);
     lease(&mut page, &facts);
     server(&mut page, &facts);
@@ -24,9 +24,9 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: Instants) -> String {
     page.into_text()
 }
 
-fn agent(page: &mut Page, facts: &Facts<'_>) {
+fn agent(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let snapshot = facts.snapshot;
-    page.labelled(
+    page.labeled(
         "pgctl_agent_info",
         "The agent's version.",
         [(vec![("version", snapshot.agent_version.clone())], 1.0)],
@@ -55,38 +55,38 @@ fn agent(page: &mut Page, facts: &Facts<'_>) {
             seconds(writes.p99),
         );
     }
-    let own = snapshot.view.reports.get(&snapshot.node);
-    let silences = own.into_iter().flat_map(|(_, report)| &report.silences_ms);
-    page.labelled(
+    let local_report = snapshot.view.reports.get(&snapshot.node);
+    let silences = local_report.into_iter().flat_map(|(_, report)| &report.silences_ms);
+    page.labeled(
         "pgctl_peer_longest_silence_seconds",
         "Longest delay of a lease renewal or its reply from each peer since this agent started.",
         silences.map(|(peer, ms)| (vec![("peer", snapshot.state.name_of(*peer))], count(*ms) / 1000.0)),
     );
-    if let Some(open) = own.and_then(|(_, report)| report.open_port) {
+    if let Some(open) = local_report.and_then(|(_, report)| report.open_port) {
         page.gauge(
             "pgctl_port_open",
             "1 if the agent accepts unauthenticated clients.",
-            truth(open),
+            from_bool(open),
         );
     }
-    if let Some((_, report)) = own.filter(|(_, report)| report.pg.is_some()) {
+    if let Some((_, report)) = local_report.filter(|(_, report)| report.pg.is_some()) {
         let fails = |id: &str| {
             report
                 .explain
                 .iter()
                 .any(|reason| reason.id == id && !reason.open)
         };
-        page.labelled(
+        page.labeled(
             "pgctl_check_failing",
             "1 if a health check of this node fails; `pgctl explain` shows the cause.",
-            AILMENTS.map(|id| (vec![("check", id.to_owned())], truth(fails(id)))),
+            HEALTH_CHECKS.map(|id| (vec![("check", id.to_owned())], from_bool(fails(id)))),
         );
     }
-    let leads = snapshot.raft_leader == Some(snapshot.node);
-    page.gauge("pgctl_raft_leader", "1 on the Raft leader.", truth(leads));
+    let is_leader = snapshot.raft_leader == Some(snapshot.node);
+    page.gauge("pgctl_raft_leader", "1 on the Raft leader.", from_bool(is_leader));
 }
 
-fn procedures(page: &mut Page, facts: &Facts<'_>) {
+fn procedures(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let state = &facts.snapshot.state;
     let series = state.procedures.unfinished().map(|record| {
         let labels = vec![
@@ -94,9 +94,9 @@ fn procedures(page: &mut Page, facts: &Facts<'_>) {
             ("kind", record.key.kind.name().to_owned()),
             ("state", state.procedure_status(record).state.name().to_owned()),
         ];
-        (labels, truth(record.error.is_some()))
+        (labels, from_bool(record.error.is_some()))
     });
-    page.labelled(
+    page.labeled(
         "pgctl_procedure_failing",
         "For each procedure in progress: 1 if the last attempt at its current step failed.",
         series,
@@ -104,7 +104,7 @@ fn procedures(page: &mut Page, facts: &Facts<'_>) {
 }
 
 /// Both clusters report these series, because the old HTTP port leads to the new cluster after a cutover.
-fn upgrade(page: &mut Page, facts: &Facts<'_>) {
+fn upgrade(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let state = &facts.snapshot.state;
     let health = match (&state.upgrade, &state.predecessor) {
         (Some(upgrade), _) => upgrade.current_health(),
@@ -115,7 +115,7 @@ fn upgrade(page: &mut Page, facts: &Facts<'_>) {
     page.gauge(
         "pgctl_upgrade_replication_failing",
         "During a major upgrade: 1 if an error stops replication between the clusters.",
-        truth(health.error.is_some()),
+        from_bool(health.error.is_some()),
     );
     if let Some(lag) = health.lag_bytes {
         page.gauge(
@@ -128,14 +128,14 @@ fn upgrade(page: &mut Page, facts: &Facts<'_>) {
         page.gauge(
             "pgctl_upgrade_rollback_possible",
             "After the cutover of a major upgrade: 1 if a rollback would keep all writes.",
-            truth(possible),
+            from_bool(possible),
         );
     }
 }
 
-fn lease(page: &mut Page, facts: &Facts<'_>) {
+fn lease(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let snapshot = facts.snapshot;
-    let left = facts.lease_left();
+    let left = facts.lease_remaining();
     page.gauge(
         "pgctl_epoch",
         "Latest epoch known to this node.",
@@ -144,7 +144,7 @@ fn lease(page: &mut Page, facts: &Facts<'_>) {
     page.gauge(
         "pgctl_lease_held",
         "1 if this node holds the lease.",
-        truth(left.is_some_and(|left| !left.is_zero())),
+        from_bool(left.is_some_and(|left| !left.is_zero())),
     );
     page.gauge(
         "pgctl_lease_left_seconds",
@@ -154,28 +154,28 @@ fn lease(page: &mut Page, facts: &Facts<'_>) {
     page.gauge(
         "pgctl_client_gate_open",
         "1 if this node is accepting writes.",
-        truth(snapshot.gate_open),
+        from_bool(snapshot.gate_open),
     );
     page.gauge(
         "pgctl_fencing",
         "1 while this node is fencing its server.",
-        truth(snapshot.fencing),
+        from_bool(snapshot.fencing),
     );
 }
 
-fn server(page: &mut Page, facts: &Facts<'_>) {
-    let shown = facts.fresh_server().ok();
-    let running = matches!(shown, Some(Server::Primary(_) | Server::Standby(_)));
+fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
+    let server_state = facts.fresh_server().ok();
+    let running = matches!(server_state, Some(Server::Primary(_) | Server::Standby(_)));
     page.gauge(
         "pgctl_postgres_running",
         "1 if PostgreSQL is responding.",
-        truth(running),
+        from_bool(running),
     );
-    let primary = matches!(shown, Some(Server::Primary(_)));
+    let primary = matches!(server_state, Some(Server::Primary(_)));
     page.gauge(
         "pgctl_postgres_primary",
         "1 if the server is out of recovery.",
-        truth(primary),
+        from_bool(primary),
     );
     if let Some(probe) = &facts.snapshot.probe {
         page.gauge(
@@ -191,9 +191,9 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
         );
     }
     if let Some(probe) = &facts.snapshot.probe {
-        vitals(page, &probe.pg.vitals);
+        probe_metrics(page, &probe.pg.vitals);
     }
-    match shown {
+    match server_state {
         Some(Server::Primary(view)) => {
             page.gauge(
                 "pgctl_postgres_timeline",
@@ -211,19 +211,19 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
                 let member = state
                     .members
                     .iter()
-                    .find(|(id, _)| state.follower(**id, &standby.application_name).is_some());
+                    .find(|(id, _)| state.parse_application_name(**id, &standby.application_name).is_some());
                 let name = member.map_or(&standby.application_name, |(_, member)| &member.name);
                 vec![("standby", name.clone())]
             };
             let end = view.position.lsn;
-            page.labelled(
+            page.labeled(
                 "pgctl_replication_flush_lag_bytes",
                 "WAL that a connected standby has not flushed to disk.",
                 view.standbys
                     .iter()
                     .map(|standby| (name(standby), count(end.bytes_since(standby.flush)))),
             );
-            page.labelled(
+            page.labeled(
                 "pgctl_replication_replay_lag_bytes",
                 "WAL that a connected standby has not replayed.",
                 view.standbys
@@ -251,14 +251,14 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
             page.gauge(
                 "pgctl_postgres_streaming",
                 "1 if the standby is streaming.",
-                truth(streams),
+                from_bool(streams),
             );
             page.gauge(
                 "pgctl_postgres_replay_paused",
                 "1 if replay is paused.",
-                truth(view.replay_paused),
+                from_bool(view.replay_paused),
             );
-            if let Some(end) = facts.primary_end(view) {
+            if let Some(end) = facts.primary_lsn(view) {
                 let lag = end.bytes_since(view.replay);
                 page.gauge(
                     "pgctl_postgres_replay_lag_bytes",
@@ -279,32 +279,32 @@ fn server(page: &mut Page, facts: &Facts<'_>) {
     }
 }
 
-fn archive(page: &mut Page, facts: &Facts<'_>) {
+fn archive(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let snapshot = facts.snapshot;
     let done = &snapshot.state.duties.last_done;
     for (kind, metric, help) in [
         (
-            DutyKind::Backup,
+            JobKind::Backup,
             "pgctl_backup_last_success_timestamp_seconds",
             "Unix time of the last successful backup.",
         ),
         (
-            DutyKind::Drill,
+            JobKind::Drill,
             "pgctl_drill_last_success_timestamp_seconds",
             "Unix time of the last successful restore drill.",
         ),
         (
-            DutyKind::Dump,
+            JobKind::Dump,
             "pgctl_dump_last_success_timestamp_seconds",
             "Unix time of the last successful scheduled dump.",
         ),
         (
-            DutyKind::Expire,
+            JobKind::Expire,
             "pgctl_expire_last_success_timestamp_seconds",
             "Unix time of the last successful scheduled backup expiration.",
         ),
         (
-            DutyKind::Verify,
+            JobKind::Verify,
             "pgctl_verify_last_success_timestamp_seconds",
             "Unix time of the last successful scheduled repository verification.",
         ),
@@ -313,38 +313,38 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
             page.gauge(metric, help, count(record.ended.0 / 1_000));
         }
     }
-    if let Some(record) = done.get(&DutyKind::Drill) {
+    if let Some(record) = done.get(&JobKind::Drill) {
         page.gauge(
             "pgctl_drill_last_duration_seconds",
             "Duration of the last restore drill.",
             count(record.ended.0.saturating_sub(record.began.0) / 1_000),
         );
-        let reached = |drilled: &Drilled| {
+        let reached = |drilled: &DrilledBackup| {
             let labels = vec![
                 ("repository", drilled.repository.clone()),
                 ("which", drilled.which.clone()),
             ];
             Some((labels, count(drilled.reached?.0 / 1_000)))
         };
-        page.labelled(
+        page.labeled(
             "pgctl_drill_last_reached_timestamp_seconds",
             "Unix time of the latest commit recovered by the last restore drill, for the newest backup \
              and an older one.",
             record.drilled.iter().filter_map(reached),
         );
     }
-    let read = |record: &&DutyRecord| {
-        record.kind == DutyKind::Verify && matches!(record.outcome, DutyOutcome::Done | DutyOutcome::Alarm)
+    let is_completed_verify = |record: &&JobRecord| {
+        record.kind == JobKind::Verify && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
     };
-    if let Some(record) = snapshot.state.duties.records.iter().rev().find(read) {
+    if let Some(record) = snapshot.state.duties.records.iter().rev().find(is_completed_verify) {
         page.gauge(
             "pgctl_verify_alarm",
             "1 if the last scheduled repository verification found damage that could not be repaired.",
-            count(u64::from(record.outcome == DutyOutcome::Alarm)),
+            count(u64::from(record.outcome == JobOutcome::Alarm)),
         );
     }
-    let own = snapshot.view.reports.get(&snapshot.node);
-    let Some(report) = own.and_then(|(_, report)| report.archive.as_ref()) else {
+    let local_report = snapshot.view.reports.get(&snapshot.node);
+    let Some(report) = local_report.and_then(|(_, report)| report.archive.as_ref()) else {
         return;
     };
     page.gauge(
@@ -391,23 +391,23 @@ fn archive(page: &mut Page, facts: &Facts<'_>) {
     );
 }
 
-fn vitals(page: &mut Page, vitals: &Vitals) {
+fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     #[expect(
         clippy::cast_precision_loss,
         reason = "a silence of 2^53 ms is longer than any clock runs"
     )]
-    let silence = |pulse: &Pulse| pulse.silent_ms as f64 / 1000.0;
+    let silence = |pulse: &ProbeStatus| pulse.silent_ms as f64 / 1000.0;
     let probes = [
-        ("kept", &vitals.kept),
-        ("fresh", &vitals.fresh),
-        ("commit", &vitals.commit),
+        ("kept", &probe_metrics.kept),
+        ("fresh", &probe_metrics.fresh),
+        ("commit", &probe_metrics.commit),
     ];
-    page.labelled(
+    page.labeled(
         "pgctl_probe_silent_seconds",
         "Time that a health probe has been without a response; 0 if the last probe succeeded.",
         probes.map(|(name, pulse)| (vec![("probe", name.to_owned())], silence(pulse))),
     );
-    if let Some(connections) = vitals.connections {
+    if let Some(connections) = probe_metrics.connections {
         page.gauge(
             "pgctl_postgres_connections_used",
             "Number of client connections.",
@@ -422,7 +422,7 @@ fn vitals(page: &mut Page, vitals: &Vitals) {
     page.gauge(
         "pgctl_postgres_crashes",
         "Number of times PostgreSQL exited shortly after startup in the last two minutes.",
-        f64::from(vitals.crashes),
+        f64::from(probe_metrics.crashes),
     );
     let volume = |disk: &Disk| {
         vec![
@@ -430,40 +430,40 @@ fn vitals(page: &mut Page, vitals: &Vitals) {
             ("path", disk.path.clone()),
         ]
     };
-    let disks = || vitals.disks.iter();
-    page.labelled(
+    let disks = || probe_metrics.disks.iter();
+    page.labeled(
         "pgctl_disk_write_silent_seconds",
         "Time that a disk write probe has been pending; 0 if the last write completed.",
         disks().map(|disk| (volume(disk), silence(&disk.pulse))),
     );
-    page.labelled(
+    page.labeled(
         "pgctl_disk_free_bytes",
         "Free space available to PostgreSQL on the volume.",
         disks().filter_map(|disk| Some((volume(disk), count(disk.free_bytes?)))),
     );
-    page.labelled(
+    page.labeled(
         "pgctl_disk_size_bytes",
         "The size of the volume.",
         disks().map(|disk| (volume(disk), count(disk.total_bytes))),
     );
-    page.labelled(
+    page.labeled(
         "pgctl_disk_ballast_bytes",
         "Size of the ballast file, which is released when the volume is full.",
         disks().map(|disk| (volume(disk), count(disk.ballast_bytes))),
     );
 }
 
-fn cluster(page: &mut Page, facts: &Facts<'_>) {
+fn cluster(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let state = &facts.snapshot.state;
     page.gauge(
         "pgctl_paused",
         "1 while automatic failover is paused.",
-        truth(state.pause.is_some()),
+        from_bool(state.pause.is_some()),
     );
     page.gauge(
         "pgctl_follows_site",
         "1 if this cluster is a standby cluster.",
-        truth(state.follows_another_site()),
+        from_bool(state.is_standby_cluster()),
     );
     let receives = |standby: &StandbyView| {
         standby
@@ -474,17 +474,17 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
     page.gauge(
         "pgctl_receives_from_site",
         "1 if this node receives from the source cluster.",
-        truth(facts.leads_site().is_ok_and(receives)),
+        from_bool(facts.standby_leader().is_ok_and(receives)),
     );
     page.gauge(
         "pgctl_maintenance",
         "1 while this node is in maintenance.",
-        truth(state.maintenance.contains(&facts.snapshot.node)),
+        from_bool(state.maintenance.contains(&facts.snapshot.node)),
     );
     page.gauge(
         "pgctl_in_synchronous_set",
         "1 if this node is in the synchronous set.",
-        truth(facts.in_synchronous_set()),
+        from_bool(facts.in_synchronous_set()),
     );
     if let Some(rule) = state.sync_rule() {
         page.gauge(
@@ -514,7 +514,7 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
             count(u64::try_from(times).unwrap_or(u64::MAX)),
         )
     });
-    page.labelled(
+    page.labeled(
         "pgctl_recent_epochs",
         "Number of epochs by cause, among the last 100.",
         granted,
@@ -531,7 +531,7 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
             at,
         );
     }
-    page.labelled(
+    page.labeled(
         "pgctl_member_up",
         "1 if the member has reported recently.",
         state.members.iter().map(|(node, member)| {
@@ -540,7 +540,7 @@ fn cluster(page: &mut Page, facts: &Facts<'_>) {
                 .view
                 .fresh(*node, facts.now.mono, facts.max_age())
                 .is_some();
-            (vec![("member", member.name.clone())], truth(fresh))
+            (vec![("member", member.name.clone())], from_bool(fresh))
         }),
     );
 }

@@ -12,7 +12,7 @@ mod checks;
 mod endpoint;
 mod last_known;
 mod metrics;
-mod page;
+mod prometheus;
 mod patroni_bodies;
 mod patroni_metrics;
 mod query;
@@ -21,7 +21,7 @@ mod safety;
 #[cfg(test)]
 mod tests;
 
-pub use checks::{LEASE_MARGIN_PART, PROBE_MAX_AGE};
+pub use checks::{LEASE_MARGIN_DIVISOR, PROBE_MAX_AGE};
 pub use endpoint::Endpoint;
 pub use last_known::LastKnown;
 pub use query::{BadParameter, Query};
@@ -37,25 +37,25 @@ use std::time::Duration;
 
 /// The time that this node takes to flush a Raft log write to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogWrites {
+pub struct LogWriteLatency {
     /// The duration of the latest write.
     pub last: Duration,
-    /// The 99th percentile (nearest rank) of the last [`LogWrites::KEPT`] writes.
+    /// The 99th percentile (nearest rank) of the last [`LogWriteLatency::MAX_SAMPLES`] writes.
     pub p99: Duration,
 }
 
-impl LogWrites {
+impl LogWriteLatency {
     /// The maximum number of writes from which the percentile is computed.
-    pub const KEPT: usize = 256;
+    pub const MAX_SAMPLES: usize = 256;
 
     /// Summarizes write durations, given oldest first. Returns `None` if there are none.
     #[must_use]
-    pub fn of(times: impl IntoIterator<Item = Duration>) -> Option<LogWrites> {
+    pub fn from_samples(times: impl IntoIterator<Item = Duration>) -> Option<LogWriteLatency> {
         let mut times: Vec<Duration> = times.into_iter().collect();
         let last = *times.last()?;
         times.sort_unstable();
         let rank = (times.len() * 99).div_ceil(100);
-        Some(LogWrites {
+        Some(LogWriteLatency {
             last,
             p99: times[rank - 1],
         })
@@ -91,7 +91,7 @@ pub struct HealthSnapshot {
     /// The Raft leader, if known.
     pub raft_leader: Option<NodeId>,
     /// The flush latency of the Raft log; `None` before the first write.
-    pub log_writes: Option<LogWrites>,
+    pub log_writes: Option<LogWriteLatency>,
     /// The agent's version.
     pub agent_version: String,
     /// `http.patroni_compatible`.
@@ -122,7 +122,7 @@ pub struct HeldLease {
 
 /// The time of a request, on each clock that a response depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Instants {
+pub struct RequestTime {
     /// Compared with the lease deadline.
     pub reading: ClockReading,
     /// Used for the age of the latest probe and loop iteration.
@@ -131,7 +131,7 @@ pub struct Instants {
 
 /// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HealthAnswer {
+pub struct HealthResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The value of `Content-Type`.
@@ -145,9 +145,9 @@ const UI: &str = include_str!("ui.html");
 const JSON: &str = "application/json";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-impl HealthAnswer {
-    fn json(status: u16, body: &Value) -> HealthAnswer {
-        HealthAnswer {
+impl HealthResponse {
+    fn json(status: u16, body: &Value) -> HealthResponse {
+        HealthResponse {
             status,
             content_type: JSON,
             body: body.to_string(),
@@ -159,13 +159,13 @@ impl HealthAnswer {
 ///
 /// An unknown path returns 404 and an invalid parameter 400. Both responses list the valid choices.
 #[must_use]
-pub fn respond(path: &str, query: &str, snapshot: &HealthSnapshot, now: Instants) -> HealthAnswer {
-    let Some(endpoint) = Endpoint::of_path(path) else {
-        return HealthAnswer::json(404, &json!({ "error": "no such path", "paths": Endpoint::PATHS }));
+pub fn respond(path: &str, query: &str, snapshot: &HealthSnapshot, now: RequestTime) -> HealthResponse {
+    let Some(endpoint) = Endpoint::from_path(path) else {
+        return HealthResponse::json(404, &json!({ "error": "no such path", "paths": Endpoint::PATHS }));
     };
     match Query::parse(query) {
-        Ok(query) => answer(endpoint, &query, snapshot, now),
-        Err(bad) => HealthAnswer::json(
+        Ok(query) => respond_to_endpoint(endpoint, &query, snapshot, now),
+        Err(bad) => HealthResponse::json(
             400,
             &json!({ "error": bad.to_string(), "parameter": bad.parameter }),
         ),
@@ -174,16 +174,16 @@ pub fn respond(path: &str, query: &str, snapshot: &HealthSnapshot, now: Instants
 
 /// Computes the response for a parsed request.
 #[must_use]
-pub fn answer(endpoint: Endpoint, query: &Query, snapshot: &HealthSnapshot, now: Instants) -> HealthAnswer {
+pub fn respond_to_endpoint(endpoint: Endpoint, query: &Query, snapshot: &HealthSnapshot, now: RequestTime) -> HealthResponse {
     let as_patroni = query.as_patroni.unwrap_or(snapshot.patroni_compatible);
     match endpoint {
-        Endpoint::History if as_patroni => HealthAnswer::json(200, &patroni_bodies::history(snapshot)),
-        Endpoint::Config if as_patroni => HealthAnswer::json(200, &patroni_bodies::config(snapshot)),
-        Endpoint::Safety => HealthAnswer::json(200, &body::safety(snapshot, now)),
-        Endpoint::Cluster => HealthAnswer::json(200, &body::cluster(snapshot, now)),
-        Endpoint::History => HealthAnswer::json(200, &body::history(snapshot)),
-        Endpoint::Config => HealthAnswer::json(200, &body::settings(snapshot)),
-        Endpoint::Metrics => HealthAnswer {
+        Endpoint::History if as_patroni => HealthResponse::json(200, &patroni_bodies::history(snapshot)),
+        Endpoint::Config if as_patroni => HealthResponse::json(200, &patroni_bodies::config(snapshot)),
+        Endpoint::Safety => HealthResponse::json(200, &body::safety(snapshot, now)),
+        Endpoint::Cluster => HealthResponse::json(200, &body::cluster(snapshot, now)),
+        Endpoint::History => HealthResponse::json(200, &body::history(snapshot)),
+        Endpoint::Config => HealthResponse::json(200, &body::settings(snapshot)),
+        Endpoint::Metrics => HealthResponse {
             status: 200,
             content_type: METRICS,
             body: match query.as_patroni {
@@ -192,12 +192,12 @@ pub fn answer(endpoint: Endpoint, query: &Query, snapshot: &HealthSnapshot, now:
                 Some(false) | None => metrics::text(snapshot, now),
             },
         },
-        Endpoint::Ui => HealthAnswer {
+        Endpoint::Ui => HealthResponse {
             status: 200,
             content_type: "text/html; charset=utf-8",
             body: UI.to_owned(),
         },
-        Endpoint::Node => HealthAnswer::json(200, &body::node(snapshot, now, None)),
+        Endpoint::Node => HealthResponse::json(200, &body::node(snapshot, now, None)),
         Endpoint::Primary
         | Endpoint::Leader
         | Endpoint::StandbyLeader
@@ -211,9 +211,9 @@ pub fn answer(endpoint: Endpoint, query: &Query, snapshot: &HealthSnapshot, now:
         | Endpoint::Health
         | Endpoint::Liveness
         | Endpoint::Readiness => {
-            let shut = checks::first_shut(endpoint, query, snapshot, now);
-            let status = if shut.is_none() { 200 } else { 503 };
-            HealthAnswer::json(status, &body::node(snapshot, now, shut.as_ref()))
+            let failed_check = checks::first_failed_check(endpoint, query, snapshot, now);
+            let status = if failed_check.is_none() { 200 } else { 503 };
+            HealthResponse::json(status, &body::node(snapshot, now, failed_check.as_ref()))
         }
     }
 }

@@ -36,21 +36,21 @@ pub(super) fn history(snapshot: &HealthSnapshot) -> Value {
 /// Returns the parts of Patroni's dynamic configuration that have an equivalent in the cluster settings.
 pub(super) fn config(snapshot: &HealthSnapshot) -> Value {
     let settings = &snapshot.state.settings;
-    let own = super::body::settings(snapshot);
-    let or = |value: &Value, empty: Value| if value.is_null() { empty } else { value.clone() };
+    let native = super::body::settings(snapshot);
+    let or_default = |value: &Value, empty: Value| if value.is_null() { empty } else { value.clone() };
     json!({
         "ttl": settings.timing.promise().as_millis().div_ceil(1000),
         "loop_wait": settings.timing.renew_ms.div_ceil(1000),
         "maximum_lag_on_failover": settings.max_lag_bytes,
         "synchronous_mode": if settings.sync_mode == SyncMode::Async { json!(false) } else { json!("quorum") },
         "synchronous_mode_strict": settings.sync_mode == SyncMode::Strict,
-        "synchronous_node_count": snapshot.state.standbys_wanted(),
+        "synchronous_node_count": snapshot.state.required_standbys(),
         "pause": snapshot.state.pause.is_some(),
         "postgresql": {
             "use_pg_rewind": true,
             "use_slots": true,
-            "parameters": or(&own["postgres"]["parameters"], json!({})),
-            "pg_hba": or(&own["postgres"]["hba"], json!([])),
+            "parameters": or_default(&native["postgres"]["parameters"], json!({})),
+            "pg_hba": or_default(&native["postgres"]["hba"], json!([])),
         },
     })
 }

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn lag_is_read_with_and_without_a_unit() {
+    fn parses_lag_with_and_without_unit() {
         assert_eq!(lag("0"), Some(0));
         assert_eq!(lag("1048576"), Some(1 << 20));
         assert_eq!(lag("100kB"), Some(100 << 10));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_lag_is_refused_by_name() {
+    fn invalid_lag_error_names_the_parameter() {
         for text in [
             "",
             "MB",
@@ -158,14 +158,14 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_parameter_is_not_ignored() {
+    fn rejects_misspelled_parameters() {
         assert_eq!(Query::parse("lga=1MB").expect_err("misspelt").parameter, "lga");
         assert_eq!(Query::parse("tag_=1").expect_err("no tag").parameter, "tag_");
         assert_eq!(Query::parse("mode=fast").expect_err("no such mode").value, "fast");
     }
 
     #[test]
-    fn broken_escapes_stand_for_themselves() {
+    fn keeps_invalid_escapes_literally() {
         for text in ["%", "%4", "%zz", "%ff"] {
             assert!(!percent_decoded(text).is_empty(), "{text}");
         }
@@ -175,10 +175,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_query_is_read_or_refused_by_the_name_that_is_in_it(
+        fn every_parameter_is_applied_or_rejected(
             text in prop_oneof![mangled::any_text(0..60), mangled::text(VALID)],
         ) {
-            let asked: Vec<(String, String)> = text
+            let parameters: Vec<(String, String)> = text
                 .split('&')
                 .filter(|pair| !pair.is_empty())
                 .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
@@ -186,28 +186,28 @@ mod tests {
                 .collect();
             match Query::parse(&text) {
                 // No parameter may be ignored: an ignored limit would send readers to a lagging standby.
-                Ok(query) => for (name, value) in asked {
-                    let taken = match name.as_str() {
+                Ok(query) => for (name, value) in parameters {
+                    let applied = match name.as_str() {
                         "lag" => query.lag_bytes.is_some(),
                         "replication_state" => query.streaming,
                         "mode" => matches!(value.as_str(), "apply" | "write"),
                         tag => query.tags.contains_key(tag.strip_prefix("tag_").unwrap_or_default()),
                     };
-                    prop_assert!(taken, "{} is ignored in {:?}", name, text);
+                    prop_assert!(applied, "{} is ignored in {:?}", name, text);
                 },
-                Err(bad) => prop_assert!(asked.contains(&(bad.parameter, bad.value))),
+                Err(bad) => prop_assert!(parameters.contains(&(bad.parameter, bad.value))),
             }
         }
 
         #[test]
-        fn what_was_escaped_is_read_as_it_was(value in mangled::any_text(0..40)) {
+        fn escaped_values_round_trip(value in mangled::any_text(0..40)) {
             let escaped: String = value.bytes().map(|byte| format!("%{byte:02x}")).collect();
             let query = Query::parse(&format!("tag_x={escaped}")).expect("a tag");
             prop_assert_eq!(&query.tags["x"], &value);
         }
 
         #[test]
-        fn a_lag_is_never_read_as_another_number(count in any::<u64>(), unit in 0..5_usize) {
+        fn lag_parsing_never_overflows(count in any::<u64>(), unit in 0..5_usize) {
             let unit = ["", "kB", "MB", "GB", "TB"][unit];
             let wide = u128::from(count) << (10 * ["", "kB", "MB", "GB", "TB"].iter().position(|u| *u == unit).unwrap_or(0));
             prop_assert_eq!(lag(&format!("{count}{unit}")), u64::try_from(wide).ok());

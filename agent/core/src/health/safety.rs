@@ -3,8 +3,8 @@
 //! This predicts what the coordinator would do, and decides nothing. Its texts contain only node and site names, because
 //! the HTTP port shows them without authentication.
 
-use crate::cluster::{ClusterState, DutyKind, DutyOutcome, MemberKind, SyncMode};
-use crate::decide::node::AILMENTS;
+use crate::cluster::{ClusterState, JobKind, JobOutcome, MemberKind, SyncMode};
+use crate::decide::node::HEALTH_CHECKS;
 use crate::ids::NodeId;
 use crate::time::WallTime;
 use crate::view::{NodeReport, Recoverable, Server};
@@ -98,7 +98,7 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
         last_drill: state
             .duties
             .last_done
-            .get(&DutyKind::Drill)
+            .get(&JobKind::Drill)
             .map(|record| record.ended),
     }
 }
@@ -109,7 +109,7 @@ impl Cluster<'_> {
     }
 
     fn is_available(&self) -> bool {
-        if self.state.follows_another_site() {
+        if self.state.is_standby_cluster() {
             return self.reports.keys().any(|node| self.is_streaming(*node));
         }
         let held = self.holder().and_then(|report| report.holder);
@@ -138,7 +138,7 @@ impl Cluster<'_> {
             .keys()
             .filter(|node| remains(node) && self.is_streaming(**node));
         let standbys: Vec<NodeId> = standbys.copied().collect();
-        let Some(holder) = state.holder.filter(|_| !state.follows_another_site()) else {
+        let Some(holder) = state.holder.filter(|_| !state.is_standby_cluster()) else {
             return if standbys.is_empty() {
                 Err("no standby remains")
             } else {
@@ -149,7 +149,7 @@ impl Cluster<'_> {
         let rule = state.sync_rule().filter(|rule| rule.k > 0);
         if fails_over {
             let is_eligible = |node: &NodeId| {
-                state.may_take_over(*node)
+                state.is_auto_promotable(*node)
                     && !state.maintenance.contains(node)
                     && !state.fenced.contains_key(node)
             };
@@ -162,11 +162,11 @@ impl Cluster<'_> {
             let is_proven = match rule {
                 Some(rule) => {
                     // Commits may have been confirmed by exactly those standbys that cannot be promoted.
-                    let useless = rule
+                    let unpromotable = rule
                         .members
                         .iter()
-                        .filter(|node| !remains(node) || !state.may_take_over(**node));
-                    useless.count() < rule.k as usize
+                        .filter(|node| !remains(node) || !state.is_auto_promotable(**node));
+                    unpromotable.count() < rule.k as usize
                 }
                 None => state.settings.sync_mode == SyncMode::Async,
             };
@@ -178,10 +178,10 @@ impl Cluster<'_> {
             .iter()
             .filter(|node| match fails_over {
                 true => state.confirms_after_promotion(**node),
-                false => state.may_be_waited_for(**node),
+                false => state.may_be_synchronous(**node),
             })
             .count();
-        let is_short = confirming < state.standbys_wanted() as usize + usize::from(fails_over);
+        let is_short = confirming < state.required_standbys() as usize + usize::from(fails_over);
         match (state.settings.sync_mode, fails_over, is_short) {
             (SyncMode::Async, true, _) => Ok("automatic failover, which can lose recent commits"),
             (SyncMode::Strict, _, true) => Err("too few synchronous standbys remain for strict mode"),
@@ -199,7 +199,7 @@ impl Cluster<'_> {
         let mut warnings = Vec::new();
         for (node, member) in &state.members {
             let mut warn =
-                |holds: bool, what: &str| warnings.extend(holds.then(|| format!("{} {what}", member.name)));
+                |condition: bool, message: &str| warnings.extend(condition.then(|| format!("{} {message}", member.name)));
             let Some(report) = self.reports.get(node) else {
                 warn(true, "is not responding");
                 continue;
@@ -209,7 +209,7 @@ impl Cluster<'_> {
             let is_unhealthy = report
                 .explain
                 .iter()
-                .any(|reason| !reason.open && AILMENTS.contains(&reason.id.as_str()));
+                .any(|reason| !reason.open && HEALTH_CHECKS.contains(&reason.id.as_str()));
             warn(is_unhealthy, "fails a health probe");
             let is_archived = self.reports.values().any(|report| report.archive.is_some());
             warn(
@@ -229,7 +229,7 @@ impl Cluster<'_> {
                 "has not archived its WAL for over 5 minutes",
             );
         }
-        let mut warn = |holds: bool, what: &str| warnings.extend(holds.then(|| what.to_owned()));
+        let mut warn = |condition: bool, message: &str| warnings.extend(condition.then(|| message.to_owned()));
         warn(state.pause.is_some(), "automatic failover is paused");
         warn(
             state.clients.refused.is_some(),
@@ -237,7 +237,7 @@ impl Cluster<'_> {
         );
         let is_short = state
             .sync_rule()
-            .is_some_and(|rule| rule.k < state.standbys_wanted());
+            .is_some_and(|rule| rule.k < state.required_standbys());
         warn(
             is_short && state.settings.sync_mode != SyncMode::Async,
             "commits wait for fewer standbys than configured",
@@ -249,15 +249,15 @@ impl Cluster<'_> {
                 "there is no complete backup",
             );
         }
-        for (kind, what) in [
-            (DutyKind::Backup, "the last scheduled backup failed"),
-            (DutyKind::Drill, "the last scheduled restore drill failed"),
-            (DutyKind::Verify, "the last scheduled backup verification failed"),
+        for (kind, message) in [
+            (JobKind::Backup, "the last scheduled backup failed"),
+            (JobKind::Drill, "the last scheduled restore drill failed"),
+            (JobKind::Verify, "the last scheduled backup verification failed"),
         ] {
             let last = state.duties.records.iter().rfind(|record| record.kind == kind);
             warn(
-                last.is_some_and(|record| matches!(record.outcome, DutyOutcome::Failed | DutyOutcome::Alarm)),
-                what,
+                last.is_some_and(|record| matches!(record.outcome, JobOutcome::Failed | JobOutcome::Alarm)),
+                message,
             );
         }
         warnings

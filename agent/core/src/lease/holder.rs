@@ -17,19 +17,19 @@ pub struct Holder {
     rounds: BTreeMap<u64, Round>,
     deadline: Option<ClockReading>,
     /// The clock reading taken before sending the latest renewal that a majority acknowledged.
-    renewed: Option<ClockReading>,
+    renewed_at: Option<ClockReading>,
     /// When the holder stops trying if no majority has ever acknowledged a renewal.
-    give_up: Option<ClockReading>,
-    over: bool,
+    acquire_deadline: Option<ClockReading>,
+    has_ended: bool,
     /// How long after its deadline the lease can be resumed.
     suspension: Duration,
     /// Whether a majority has answered a probe since the last renewal.
-    is_heard: bool,
+    probe_answered: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Round {
-    sent: ClockReading,
+    sent_at: ClockReading,
     /// The lease duration at the time of sending. The voters were asked for a promise that covers only this duration.
     lease: Duration,
     acks: BTreeSet<NodeId>,
@@ -47,10 +47,10 @@ pub struct Renewal {
 
 /// A holder that gets no majority within this many lease durations abandons the epoch. Over a one-way link, its
 /// renewals would otherwise bind the voters forever.
-const TRY_FOR: u32 = 2;
+const ACQUIRE_TIMEOUT_LEASES: u32 = 2;
 
 /// The maximum number of renewals that await acknowledgments.
-const ROUNDS_KEPT: usize = 16;
+const MAX_PENDING_ROUNDS: usize = 16;
 
 impl Holder {
     /// Creates a holder that has been granted `epoch` but has no lease yet. Each renewal is valid for `lease`.
@@ -62,11 +62,11 @@ impl Holder {
             next_round: 1,
             rounds: BTreeMap::new(),
             deadline: None,
-            renewed: None,
-            give_up: None,
-            over: false,
+            renewed_at: None,
+            acquire_deadline: None,
+            has_ended: false,
             suspension: Duration::ZERO,
-            is_heard: false,
+            probe_answered: false,
         }
     }
 
@@ -89,13 +89,13 @@ impl Holder {
     #[must_use]
     pub fn is_suspended(&self, now: ClockReading) -> bool {
         let has_passed = |end: Option<ClockReading>| end.is_some_and(|end| now.any_reached(end));
-        !self.over && has_passed(self.deadline) && !has_passed(self.ends_at())
+        !self.has_ended && has_passed(self.deadline) && !has_passed(self.ends_at())
     }
 
     /// Handles a voter's reply that it has pledged to a later epoch. A suspended lease ends, so that the failover gets
     /// a fence receipt.
-    pub fn refused(&mut self, now: ClockReading) {
-        self.over |= self.is_suspended(now);
+    pub fn on_refusal(&mut self, now: ClockReading) {
+        self.has_ended |= self.is_suspended(now);
     }
 
     /// Starts a renewal. The caller must read `now` before sending it to any voter.
@@ -103,24 +103,24 @@ impl Holder {
     /// Returns `None` once the lease has ended, because a fenced holder must not extend the voters' promises. The same
     /// applies once the attempt to acquire the lease has timed out.
     pub fn renew(&mut self, now: ClockReading) -> Option<Renewal> {
-        self.check(now);
-        if self.over {
+        self.end_if_expired(now);
+        if self.has_ended {
             return None;
         }
-        self.give_up.get_or_insert(now.plus(self.lease * TRY_FOR));
+        self.acquire_deadline.get_or_insert(now.plus(self.lease * ACQUIRE_TIMEOUT_LEASES));
         // Over a one-way link, renewals would delay the failover without ever resuming the lease.
-        let is_probe = !std::mem::take(&mut self.is_heard) && self.is_suspended(now);
+        let is_probe = !std::mem::take(&mut self.probe_answered) && self.is_suspended(now);
         let round = self.next_round;
         self.next_round += 1;
         self.rounds.insert(
             round,
             Round {
-                sent: now,
+                sent_at: now,
                 lease: if is_probe { Duration::ZERO } else { self.lease },
                 acks: BTreeSet::new(),
             },
         );
-        while self.rounds.len() > ROUNDS_KEPT {
+        while self.rounds.len() > MAX_PENDING_ROUNDS {
             self.rounds.pop_first();
         }
         Some(Renewal {
@@ -131,53 +131,53 @@ impl Holder {
     }
 
     /// Records a voter's acknowledgment. Returns whether it completed a majority that set a new deadline.
-    pub fn acknowledged(&mut self, round: u64, by: NodeId, voters: &LeaseVoters, now: ClockReading) -> bool {
-        self.check(now);
-        if self.over {
+    pub fn on_ack(&mut self, round: u64, voter: NodeId, voters: &LeaseVoters, now: ClockReading) -> bool {
+        self.end_if_expired(now);
+        if self.has_ended {
             return false;
         }
-        let Some(found) = self.rounds.get_mut(&round) else {
+        let Some(pending) = self.rounds.get_mut(&round) else {
             return false;
         };
-        found.acks.insert(by);
-        if !voters.majority(&found.acks) {
+        pending.acks.insert(voter);
+        if !voters.is_majority(&pending.acks) {
             return false;
         }
-        if found.lease.is_zero() {
-            self.is_heard = true;
+        if pending.lease.is_zero() {
+            self.probe_answered = true;
             return false;
         }
-        let sent = match Rule::DeadlineFromTheSending.is_off() {
+        let sent_at = match Rule::DeadlineFromSendTime.is_off() {
             true => now,
-            false => found.sent,
+            false => pending.sent_at,
         };
-        let deadline = sent.plus(found.lease);
+        let deadline = sent_at.plus(pending.lease);
         // Older renewals can only give earlier deadlines.
         self.rounds = self.rounds.split_off(&(round + 1));
         if now.any_reached(deadline) {
             return false;
         }
         self.deadline = Some(deadline);
-        self.renewed = Some(sent);
+        self.renewed_at = Some(sent_at);
         true
     }
 
     /// Ends the lease early, because the server was fenced or the holder releases the lease voluntarily.
     pub fn end(&mut self) {
-        self.over = true;
+        self.has_ended = true;
     }
 
     /// Returns whether the node may write at `now`.
     #[must_use]
-    pub fn valid(&self, now: ClockReading) -> bool {
-        !self.over && self.deadline.is_some_and(|deadline| !now.any_reached(deadline))
+    pub fn is_valid(&self, now: ClockReading) -> bool {
+        !self.has_ended && self.deadline.is_some_and(|deadline| !now.any_reached(deadline))
     }
 
     /// Returns whether the lease has ended or could not be acquired. This state is final: the caller must stop the
     /// server and issue the fence receipt.
     pub fn is_over(&mut self, now: ClockReading) -> bool {
-        self.check(now);
-        self.over
+        self.end_if_expired(now);
+        self.has_ended
     }
 
     /// Returns when the lease expires; `None` until a majority has acknowledged a renewal.
@@ -188,8 +188,8 @@ impl Holder {
 
     /// Returns the clock reading taken before sending the latest renewal that a majority acknowledged, if any.
     #[must_use]
-    pub fn renewed(&self) -> Option<ClockReading> {
-        self.renewed
+    pub fn renewed_at(&self) -> Option<ClockReading> {
+        self.renewed_at
     }
 
     /// Returns when the lease, or the attempt to acquire it, ends unless a majority replies; `None` before the first
@@ -197,12 +197,12 @@ impl Holder {
     #[must_use]
     pub fn ends_at(&self) -> Option<ClockReading> {
         let resumable = self.deadline.map(|deadline| deadline.plus(self.suspension));
-        resumable.or(self.give_up)
+        resumable.or(self.acquire_deadline)
     }
 
-    fn check(&mut self, now: ClockReading) {
+    fn end_if_expired(&mut self, now: ClockReading) {
         if self.ends_at().is_some_and(|end| now.any_reached(end)) {
-            self.over = true;
+            self.has_ended = true;
         }
     }
 }
@@ -218,35 +218,35 @@ mod tests {
         }
     }
 
-    fn three() -> LeaseVoters {
+    fn three_voters() -> LeaseVoters {
         let mut voters = LeaseVoters::default();
         voters.install(1, &[[1, 2, 3].map(NodeId).into()], true);
         voters
     }
 
     #[test]
-    fn the_deadline_counts_from_the_sending_not_from_the_answer() {
+    fn deadline_counts_from_send_time() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         let renewal = holder.renew(at(0)).expect("a fresh holder renews");
-        assert!(!holder.acknowledged(renewal.round, NodeId(1), &three(), at(1)));
-        assert!(!holder.valid(at(1)), "one of three is no majority");
-        assert!(holder.acknowledged(renewal.round, NodeId(2), &three(), at(60)));
-        assert!(holder.valid(at(99)));
-        assert!(!holder.valid(at(100)));
+        assert!(!holder.on_ack(renewal.round, NodeId(1), &three_voters(), at(1)));
+        assert!(!holder.is_valid(at(1)), "one of three is no majority");
+        assert!(holder.on_ack(renewal.round, NodeId(2), &three_voters(), at(60)));
+        assert!(holder.is_valid(at(99)));
+        assert!(!holder.is_valid(at(100)));
     }
 
     #[test]
-    fn a_lease_that_ran_out_is_never_extended() {
+    fn expired_lease_is_never_extended() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         let first = holder.renew(at(0)).expect("a fresh holder renews");
         for node in [1, 2] {
-            holder.acknowledged(first.round, NodeId(node), &three(), at(1));
+            holder.on_ack(first.round, NodeId(node), &three_voters(), at(1));
         }
         let second = holder.renew(at(50)).expect("the lease is valid");
         for node in [1, 2] {
-            assert!(!holder.acknowledged(second.round, NodeId(node), &three(), at(101)));
+            assert!(!holder.on_ack(second.round, NodeId(node), &three_voters(), at(101)));
         }
-        assert!(!holder.valid(at(101)));
+        assert!(!holder.is_valid(at(101)));
         assert_eq!(holder.renew(at(102)), None);
     }
 
@@ -255,51 +255,51 @@ mod tests {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         holder.allow_suspension(Duration::from_millis(500));
         assert!(!renew_with_a_majority(&mut holder, 0).is_probe);
-        assert!(holder.is_suspended(at(100)) && !holder.valid(at(100)) && !holder.is_over(at(100)));
+        assert!(holder.is_suspended(at(100)) && !holder.is_valid(at(100)) && !holder.is_over(at(100)));
         holder
     }
 
     fn renew_with_a_majority(holder: &mut Holder, ms: u64) -> Renewal {
         let renewal = holder.renew(at(ms)).expect("the lease is not over");
         for node in [1, 2] {
-            holder.acknowledged(renewal.round, NodeId(node), &three(), at(ms + 1));
+            holder.on_ack(renewal.round, NodeId(node), &three_voters(), at(ms + 1));
         }
         renewal
     }
 
     #[test]
-    fn a_suspended_lease_resumes_only_by_a_renewal_after_an_answered_probe() {
+    fn suspended_lease_resumes_after_probe_and_renewal() {
         let mut holder = suspended();
         assert!(holder.renew(at(200)).is_some_and(|it| it.is_probe));
         assert!(renew_with_a_majority(&mut holder, 300).is_probe);
-        assert!(!holder.valid(at(301)));
+        assert!(!holder.is_valid(at(301)));
         assert!(holder.renew(at(310)).is_some_and(|it| !it.is_probe));
         assert!(
             renew_with_a_majority(&mut holder, 320).is_probe,
             "that renewal was lost"
         );
         assert!(!renew_with_a_majority(&mut holder, 330).is_probe);
-        assert!(holder.valid(at(429)) && !holder.valid(at(430)));
+        assert!(holder.is_valid(at(429)) && !holder.is_valid(at(430)));
     }
 
     #[test]
     fn a_suspension_ends_at_its_limit_or_with_a_pledge() {
         assert!(suspended().is_over(at(600)));
         let mut holder = suspended();
-        holder.refused(at(50));
-        assert!(holder.valid(at(50)), "one pledge does not end a valid lease");
-        holder.refused(at(150));
+        holder.on_refusal(at(50));
+        assert!(holder.is_valid(at(50)), "one pledge does not end a valid lease");
+        holder.on_refusal(at(150));
         assert!(holder.is_over(at(150)));
     }
 
     #[test]
-    fn an_answer_that_comes_after_the_lease_it_would_give_counts_for_nothing() {
+    fn ignores_acks_that_arrive_after_their_deadline() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         let renewal = holder.renew(at(0)).expect("a fresh holder renews");
         for node in [1, 2] {
-            assert!(!holder.acknowledged(renewal.round, NodeId(node), &three(), at(150)));
+            assert!(!holder.on_ack(renewal.round, NodeId(node), &three_voters(), at(150)));
         }
-        assert!(!holder.valid(at(150)));
+        assert!(!holder.is_valid(at(150)));
         assert!(
             holder.renew(at(151)).is_some(),
             "it never held the lease, so it may still get it"
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_nobody_answers_gives_the_epoch_up() {
+    fn holder_without_majority_abandons_epoch() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         assert!(holder.renew(at(0)).is_some());
         assert!(holder.renew(at(199)).is_some());
@@ -318,36 +318,36 @@ mod tests {
     }
 
     #[test]
-    fn acknowledgements_of_different_renewals_do_not_add_up() {
+    fn acks_of_different_rounds_do_not_add_up() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         let first = holder.renew(at(0)).expect("renews");
         let second = holder.renew(at(10)).expect("renews");
-        holder.acknowledged(first.round, NodeId(1), &three(), at(11));
-        assert!(!holder.acknowledged(second.round, NodeId(2), &three(), at(12)));
-        assert!(!holder.valid(at(12)));
+        holder.on_ack(first.round, NodeId(1), &three_voters(), at(11));
+        assert!(!holder.on_ack(second.round, NodeId(2), &three_voters(), at(12)));
+        assert!(!holder.is_valid(at(12)));
     }
 
     #[test]
-    fn longer_terms_do_not_count_for_a_renewal_that_was_sent_under_the_shorter_ones() {
+    fn longer_lease_applies_only_to_later_renewals() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         let renewal = holder.renew(at(0)).expect("renews");
         holder.set_lease(Duration::from_millis(1_000));
         for node in [1, 2] {
-            holder.acknowledged(renewal.round, NodeId(node), &three(), at(1));
+            holder.on_ack(renewal.round, NodeId(node), &three_voters(), at(1));
         }
-        assert!(holder.valid(at(99)));
-        assert!(!holder.valid(at(100)), "the voters promised only the shorter duration");
+        assert!(holder.is_valid(at(99)));
+        assert!(!holder.is_valid(at(100)), "the voters promised only the shorter duration");
     }
 
     #[test]
-    fn one_clock_is_enough_to_end_it() {
+    fn lease_expires_when_either_clock_does() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
         let renewal = holder.renew(at(0)).expect("renews");
         for node in [1, 2] {
-            holder.acknowledged(renewal.round, NodeId(node), &three(), at(1));
+            holder.on_ack(renewal.round, NodeId(node), &three_voters(), at(1));
         }
         assert!(
-            !holder.valid(ClockReading {
+            !holder.is_valid(ClockReading {
                 boot_ns: 100_000_000,
                 raw_ns: 0
             }),

@@ -11,7 +11,7 @@
 //!   disk.
 //! * **L-4** A restarted voter has forgotten its promises, so it releases nothing for the duration of a promise.
 //! * **L-5** An expired lease resumes only if the server was frozen meanwhile. Otherwise the holder needs a new epoch.
-//! * **L-6** The holder relies on its lease only up to the deadline that its guard has confirmed ([`Watch`]), so the
+//! * **L-6** The holder relies on its lease only up to the deadline that its guard has confirmed ([`GuardState`]), so the
 //!   server is killed at the deadline even if the agent cannot kill it.
 //! * **L-7** Former voters are dropped only when the new voters have given every deadline that may still be in use
 //!   ([`Support`]).
@@ -21,9 +21,9 @@
 mod holder;
 mod support;
 mod voter;
-mod watch;
+mod guard;
 
 pub use holder::{Holder, Renewal};
 pub use support::Support;
 pub use voter::{RenewAnswer, Voter};
-pub use watch::Watch;
+pub use guard::GuardState;

@@ -10,24 +10,24 @@ use crate::time::ClockReading;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Support {
     /// The latest deadline that this node was ever given.
-    furthest: ClockReading,
+    latest_deadline: ClockReading,
     /// The voter set ([`crate::cluster::LeaseVoters::version`]) that gave that deadline; 0 if unknown.
     version: u64,
 }
 
 impl Support {
     /// Creates the state after an agent start. The deadlines of earlier incarnations are unknown, but none is later
-    /// than `furthest`.
+    /// than `latest_deadline`.
     #[must_use]
-    pub fn unknown(furthest: ClockReading) -> Support {
-        Support { furthest, version: 0 }
+    pub fn unknown(latest_deadline: ClockReading) -> Support {
+        Support { latest_deadline, version: 0 }
     }
 
     /// Records that a majority of voter set `version` has given a lease until `deadline`.
-    pub fn earned(&mut self, deadline: ClockReading, version: u64) {
-        if deadline.all_reached(self.furthest) {
+    pub fn record_deadline(&mut self, deadline: ClockReading, version: u64) {
+        if deadline.all_reached(self.latest_deadline) {
             *self = Support {
-                furthest: deadline,
+                latest_deadline: deadline,
                 version,
             };
         }
@@ -52,33 +52,33 @@ mod tests {
     }
 
     #[test]
-    fn the_first_renewal_by_new_voters_settles_them() {
+    fn first_renewal_by_new_voters_takes_over() {
         let mut support = Support::unknown(at(0));
-        support.earned(at(2_000), 7);
+        support.record_deadline(at(2_000), 7);
         assert_eq!(support.version(), 7);
-        support.earned(at(2_500), 8);
+        support.record_deadline(at(2_500), 8);
         assert_eq!(support.version(), 8);
     }
 
     #[test]
-    fn a_lease_that_was_shortened_meanwhile_settles_only_when_it_outlasts_the_longer_one() {
+    fn shortened_lease_must_outlast_the_old_deadline() {
         let mut support = Support::unknown(at(0));
-        support.earned(at(8_000), 7);
+        support.record_deadline(at(8_000), 7);
         // The new voters give a lease of 800 ms at 100 ms.
-        support.earned(at(900), 8);
+        support.record_deadline(at(900), 8);
         assert_eq!(support.version(), 7);
-        support.earned(at(7_999), 8);
+        support.record_deadline(at(7_999), 8);
         assert_eq!(support.version(), 7);
-        support.earned(at(8_000), 8);
+        support.record_deadline(at(8_000), 8);
         assert_eq!(support.version(), 8);
     }
 
     #[test]
-    fn what_an_earlier_life_may_go_by_is_waited_for() {
+    fn waits_out_deadlines_of_earlier_incarnation() {
         let mut support = Support::unknown(at(9_000));
-        support.earned(at(2_000), 8);
+        support.record_deadline(at(2_000), 8);
         assert_eq!(support.version(), 0);
-        support.earned(at(9_001), 8);
+        support.record_deadline(at(9_001), 8);
         assert_eq!(support.version(), 8);
     }
 }

@@ -16,7 +16,7 @@ pub struct Voter {
     promise: Option<Promise>,
     /// The end of the quarantine. Promises from before the last start are forgotten, and any of them may be binding
     /// until then.
-    quarantine: ClockReading,
+    quarantine_until: ClockReading,
     /// The latest fence receipt: its epoch, and the incarnation of the agent that issued it.
     fenced: (Epoch, u64),
 }
@@ -28,7 +28,7 @@ struct Promise {
     at: ClockReading,
     until: ClockReading,
     /// How long after `at` the voter waits for the holder's agent to restart. Safety does not depend on it.
-    patience: Duration,
+    restart_wait: Duration,
 }
 
 /// A voter's reply to a renewal.
@@ -48,12 +48,12 @@ pub enum RenewAnswer {
 impl Voter {
     /// Creates a voter at agent start. `pledge` and `promise_limit` come from disk, and `now` is the start time.
     #[must_use]
-    pub fn started(pledge: Epoch, promise_limit: Duration, now: ClockReading) -> Voter {
+    pub fn on_start(pledge: Epoch, promise_limit: Duration, now: ClockReading) -> Voter {
         Voter {
             pledge,
             promise_limit,
             promise: None,
-            quarantine: now.plus(promise_limit),
+            quarantine_until: now.plus(promise_limit),
             fenced: (Epoch(0), 0),
         }
     }
@@ -95,10 +95,10 @@ impl Voter {
         if promise > self.promise_limit {
             return RenewAnswer::TooLong;
         }
-        if let Some(bound) = self.promise
-            && bound.epoch > epoch
+        if let Some(current) = self.promise
+            && current.epoch > epoch
         {
-            return RenewAnswer::Pledged { to: bound.epoch };
+            return RenewAnswer::Pledged { to: current.epoch };
         }
         // A probe from a suspended holder does not bind the voter.
         if promise.is_zero() {
@@ -114,19 +114,19 @@ impl Voter {
             epoch,
             incarnation,
             at: now,
-            until: self.promise.map_or(until, |bound| bound.until.later(until)),
-            patience: Duration::ZERO,
+            until: self.promise.map_or(until, |current| current.until.later(until)),
+            restart_wait: Duration::ZERO,
         });
         RenewAnswer::Granted
     }
 
     /// Handles the announcement that the holder's agent is restarting and its server will be suspended. Delays a
-    /// release until `patience` after the last renewal. The next renewal or a fence receipt cancels the delay.
-    pub fn await_restart(&mut self, epoch: Epoch, incarnation: u64, patience: Duration) {
+    /// release until `restart_wait` after the last renewal. The next renewal or a fence receipt cancels the delay.
+    pub fn await_restart(&mut self, epoch: Epoch, incarnation: u64, restart_wait: Duration) {
         if let Some(promise) = &mut self.promise
             && (promise.epoch, promise.incarnation) == (epoch, incarnation)
         {
-            promise.patience = patience;
+            promise.restart_wait = restart_wait;
         }
     }
 
@@ -135,7 +135,7 @@ impl Voter {
     ///
     /// A promise to a later incarnation still is, because the receipt may arrive after the holder's agent has restarted
     /// and renewed again. For the same reason, a receipt does not end the quarantine.
-    pub fn receipt(&mut self, receipt: &FenceReceipt) {
+    pub fn on_receipt(&mut self, receipt: &FenceReceipt) {
         self.fenced = self.fenced.max((receipt.epoch, receipt.incarnation));
     }
 
@@ -150,11 +150,11 @@ impl Voter {
         }
         let promised = match self.promise {
             Some(promise) if (promise.epoch, promise.incarnation) > self.fenced => {
-                now.until_all(promise.until.later(promise.at.plus(promise.patience)))
+                now.until_all(promise.until.later(promise.at.plus(promise.restart_wait)))
             }
             _ => Duration::ZERO,
         };
-        promised.max(now.until_all(self.quarantine))
+        promised.max(now.until_all(self.quarantine_until))
     }
 
     /// Pledges to `next`, which rejects every earlier epoch from now on. Call it only when [`Voter::bound_for`] is
@@ -169,7 +169,7 @@ impl Voter {
         VoterReport {
             epoch: self.promise.map_or(Epoch(0), |promise| promise.epoch),
             bound_for: self.bound_for(next, now),
-            quarantine: now.until_all(self.quarantine),
+            quarantine: now.until_all(self.quarantine_until),
             silent_for: self.promise.map(|promise| now.since_longest(promise.at)),
         }
     }
@@ -189,21 +189,21 @@ mod tests {
         }
     }
 
-    fn settled() -> Voter {
-        Voter::started(Epoch(1), PROMISE, at(0))
+    fn new_voter() -> Voter {
+        Voter::on_start(Epoch(1), PROMISE, at(0))
     }
 
     #[test]
-    fn a_promise_binds_for_its_whole_length() {
-        let mut voter = settled();
+    fn promise_binds_for_its_full_duration() {
+        let mut voter = new_voter();
         assert_eq!(voter.renew(Epoch(1), 1, PROMISE, at(200)), RenewAnswer::Granted);
         assert_eq!(voter.bound_for(Epoch(2), at(299)), Duration::from_millis(1));
         assert_eq!(voter.bound_for(Epoch(2), at(300)), Duration::ZERO);
     }
 
     #[test]
-    fn a_shorter_promise_takes_nothing_back_of_the_longer_one_before() {
-        let mut voter = settled();
+    fn shorter_promise_does_not_shorten_earlier_one() {
+        let mut voter = new_voter();
         assert_eq!(voter.renew(Epoch(1), 1, PROMISE, at(200)), RenewAnswer::Granted);
         assert_eq!(
             voter.renew(Epoch(1), 1, PROMISE / 4, at(210)),
@@ -222,18 +222,18 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_binds_nobody() {
-        let mut voter = settled();
+    fn probe_does_not_bind_voter() {
+        let mut voter = new_voter();
         assert_eq!(
             voter.renew(Epoch(1), 1, Duration::ZERO, at(200)),
             RenewAnswer::Granted
         );
-        assert_eq!(voter, settled());
+        assert_eq!(voter, new_voter());
     }
 
     #[test]
-    fn a_restart_is_awaited_until_the_next_renewal() {
-        let mut voter = settled();
+    fn announced_restart_delays_release_until_next_renewal() {
+        let mut voter = new_voter();
         voter.renew(Epoch(1), 1, PROMISE, at(200));
         voter.await_restart(Epoch(1), 1, PROMISE * 5);
         assert_eq!(voter.bound_for(Epoch(2), at(400)), PROMISE * 3);
@@ -247,15 +247,15 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_restarted_is_bound_by_promises_it_has_forgotten() {
-        let voter = settled();
+    fn restarted_voter_is_bound_during_quarantine() {
+        let voter = new_voter();
         assert_eq!(voter.bound_for(Epoch(2), at(99)), Duration::from_millis(1));
         assert_eq!(voter.bound_for(Epoch(2), at(100)), Duration::ZERO);
     }
 
     #[test]
-    fn after_the_release_the_old_epoch_gets_no_support() {
-        let mut voter = settled();
+    fn rejects_old_epoch_after_release() {
+        let mut voter = new_voter();
         voter.release(Epoch(2));
         assert_eq!(
             voter.renew(Epoch(1), 1, PROMISE, at(200)),
@@ -265,10 +265,10 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_releases_at_once_and_only_the_epoch_it_is_for() {
-        let mut voter = settled();
+    fn receipt_releases_only_its_own_epoch() {
+        let mut voter = new_voter();
         assert_eq!(voter.renew(Epoch(1), 1, PROMISE, at(200)), RenewAnswer::Granted);
-        voter.receipt(&FenceReceipt {
+        voter.on_receipt(&FenceReceipt {
             epoch: Epoch(1),
             node: NodeId(1),
             incarnation: 1,
@@ -281,10 +281,10 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_that_arrives_late_does_not_undo_a_promise_to_the_restarted_agent() {
-        let mut voter = settled();
+    fn late_receipt_keeps_promise_to_restarted_agent() {
+        let mut voter = new_voter();
         voter.renew(Epoch(1), 2, PROMISE, at(200));
-        voter.receipt(&FenceReceipt {
+        voter.on_receipt(&FenceReceipt {
             epoch: Epoch(1),
             node: NodeId(1),
             incarnation: 1,
@@ -296,8 +296,8 @@ mod tests {
 
     #[test]
     fn a_receipt_does_not_end_the_quarantine() {
-        let mut voter = settled();
-        voter.receipt(&FenceReceipt {
+        let mut voter = new_voter();
+        voter.on_receipt(&FenceReceipt {
             epoch: Epoch(1),
             node: NodeId(1),
             incarnation: 1,
@@ -312,8 +312,8 @@ mod tests {
     }
 
     #[test]
-    fn both_clocks_must_agree_that_a_promise_is_over() {
-        let mut voter = settled();
+    fn promise_expires_only_on_both_clocks() {
+        let mut voter = new_voter();
         voter.renew(Epoch(1), 1, PROMISE, at(200));
         let suspended = ClockReading {
             boot_ns: 900_000_000,
@@ -323,8 +323,8 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_longer_than_the_quarantine_covers_is_not_given() {
-        let mut voter = settled();
+    fn rejects_promise_longer_than_quarantine() {
+        let mut voter = new_voter();
         assert_eq!(
             voter.renew(Epoch(1), 1, PROMISE * 2, at(200)),
             RenewAnswer::TooLong

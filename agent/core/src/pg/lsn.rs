@@ -31,10 +31,10 @@ pub struct ParseLsnError(String);
 impl FromStr for Lsn {
     type Err = ParseLsnError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = || ParseLsnError(text.to_owned());
-        let (high, low) = text.trim().split_once('/').ok_or_else(wrong)?;
-        let high = u32::from_str_radix(high, 16).map_err(|_| wrong())?;
-        let low = u32::from_str_radix(low, 16).map_err(|_| wrong())?;
+        let invalid = || ParseLsnError(text.to_owned());
+        let (high, low) = text.trim().split_once('/').ok_or_else(invalid)?;
+        let high = u32::from_str_radix(high, 16).map_err(|_| invalid())?;
+        let low = u32::from_str_radix(low, 16).map_err(|_| invalid())?;
         Ok(Lsn((u64::from(high) << 32) | u64::from(low)))
     }
 }
@@ -58,7 +58,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn reads_and_writes_as_postgresql_does() {
+    fn uses_postgresql_lsn_format() {
         for text in ["0/0", "0/16B3748", "16/B374D848", "FFFFFFFF/FFFFFFFF"] {
             assert_eq!(
                 text.parse::<Lsn>().map(|lsn| lsn.to_string()),
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_an_lsn_looks_like_when_it_gets_something_else() {
+    fn rejects_malformed_lsn() {
         for text in ["", "5", "0/", "/5", "0/XYZ", "100000000/0"] {
             assert!(text.parse::<Lsn>().is_err(), "{text} was taken for an LSN");
         }
@@ -76,12 +76,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_lsn_is_read_as_it_was_written(lsn in any::<u64>().prop_map(Lsn)) {
+        fn lsn_round_trips(lsn in any::<u64>().prop_map(Lsn)) {
             prop_assert_eq!(lsn.to_string().parse(), Ok(lsn));
         }
 
         #[test]
-        fn what_is_taken_for_an_lsn_is_two_hexadecimal_numbers(
+        fn accepts_exactly_two_hexadecimal_numbers(
             text in prop_oneof![
                 mangled::any_text(0..20),
                 any::<u64>().prop_flat_map(|lsn| mangled::text(&Lsn(lsn).to_string())),

@@ -1,7 +1,7 @@
 //! The PostgreSQL parameters that the agent manages, for tools that need the list without a running server.
 
 /// The agent always sets these.
-const OWNED: [&str; 27] = [
+const MANAGED: [&str; 27] = [
     "allow_alter_system",
     "cluster_name",
     "config_file",
@@ -61,7 +61,7 @@ pub fn overrides_setting(name: &str, value: &str) -> Option<String> {
         "synchronous_commit" if !is_any_of(&["on", "remote_apply"]) => {
             "the agent uses \"on\"; set it per role or database"
         }
-        name if OWNED.contains(&name) => "the agent manages this parameter",
+        name if MANAGED.contains(&name) => "the agent manages this parameter",
         _ => return None,
     };
     Some(why.to_owned())

@@ -17,7 +17,7 @@ pub use control_file::{ControlFile, ControlState};
 pub use lsn::{Lsn, ParseLsnError};
 pub use managed_settings::overrides_setting;
 pub use position::Position;
-pub use server_log::telling_lines;
+pub use server_log::relevant_lines;
 pub use timeline::{TimelineHistory, TimelineId, TimelineSwitch};
 pub use wal_end::{WalEnd, WalScan};
 

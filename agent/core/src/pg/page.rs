@@ -3,13 +3,13 @@
 use super::{Lsn, relation_file};
 
 /// The default page size, in bytes. Pages of other sizes are not verified.
-pub const PAGE: usize = 8192;
-pub const PAGES_OF_FILE: u32 = 131_072;
+pub const PAGE_SIZE: usize = 8192;
+pub const PAGES_PER_FILE: u32 = 131_072;
 
 /// Returns the block number of the first page in a relation file; `None` for any other file.
 #[must_use]
 pub fn first_page(path: &str) -> Option<u32> {
-    relation_file::parse(path).map(|file| file.segment.wrapping_mul(PAGES_OF_FILE))
+    relation_file::parse(path).map(|file| file.segment.wrapping_mul(PAGES_PER_FILE))
 }
 
 /// Returns whether page `number` of a relation has a valid checksum. Returns `None` for an unused page, and for a page
@@ -17,10 +17,10 @@ pub fn first_page(path: &str) -> Option<u32> {
 #[inline]
 #[must_use]
 pub fn is_intact(page: &[u8], number: u32, backup_start: Lsn) -> Option<bool> {
-    let two = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
-    let four = |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
-    let changed = Lsn(u64::from(four(0)) << 32 | u64::from(four(4)));
-    (two(14) != 0 && changed < backup_start).then(|| checksum(page, number) == two(8))
+    let read_u16 = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
+    let read_u32 = |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
+    let page_lsn = Lsn(u64::from(read_u32(0)) << 32 | u64::from(read_u32(4)));
+    (read_u16(14) != 0 && page_lsn < backup_start).then(|| checksum(page, number) == read_u16(8))
 }
 
 const SUMS: usize = 32;

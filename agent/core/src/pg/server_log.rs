@@ -2,7 +2,7 @@
 
 /// Messages about connections rejected during startup or shutdown, and the postmaster's follow-up messages after a
 /// process has failed.
-const BESIDE_THE_POINT: [&str; 7] = [
+const NOISE_PATTERNS: [&str; 7] = [
     "FATAL:  the database system is ",
     "Consistent recovery state has not been yet reached",
     "Hot standby mode is disabled",
@@ -14,19 +14,19 @@ const BESIDE_THE_POINT: [&str; 7] = [
 
 /// Returns the last `count` lines that may explain the exit, in order. Without filtering, clients that keep
 /// reconnecting would push out the relevant lines.
-pub fn telling_lines(log: &str, count: usize) -> Vec<&str> {
-    let matters = |line: &&str| !BESIDE_THE_POINT.iter().any(|noise| line.contains(noise));
-    let mut said: Vec<&str> = log.lines().rev().filter(matters).take(count).collect();
-    said.reverse();
-    said
+pub fn relevant_lines(log: &str, count: usize) -> Vec<&str> {
+    let is_relevant = |line: &&str| !NOISE_PATTERNS.iter().any(|noise| line.contains(noise));
+    let mut lines: Vec<&str> = log.lines().rev().filter(is_relevant).take(count).collect();
+    lines.reverse();
+    lines
 }
 
 #[cfg(test)]
 mod tests {
-    use super::telling_lines;
+    use super::relevant_lines;
 
     #[test]
-    fn the_reason_is_told_and_not_the_clients_that_were_turned_away() {
+    fn skips_messages_about_rejected_clients() {
         let log = "\
             FATAL:  could not restore file \"x\" from archive: command failed\n\
             FATAL:  the database system is not yet accepting connections\n\
@@ -35,9 +35,9 @@ mod tests {
             LOG:  terminating any other active server processes\n\
             LOG:  shutting down due to startup process failure\n\
             LOG:  database system is shut down\n";
-        let said = telling_lines(log, 3);
-        assert!(said[0].contains("could not restore file"), "{said:?}");
-        assert_eq!(telling_lines("a\nb\nc", 2), ["b", "c"]);
-        assert!(telling_lines("", 2).is_empty());
+        let lines = relevant_lines(log, 3);
+        assert!(lines[0].contains("could not restore file"), "{lines:?}");
+        assert_eq!(relevant_lines("a\nb\nc", 2), ["b", "c"]);
+        assert!(relevant_lines("", 2).is_empty());
     }
 }

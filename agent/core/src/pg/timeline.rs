@@ -36,7 +36,7 @@ pub struct TimelineHistory {
 impl TimelineHistory {
     /// The content of the history file for an unused timeline number. PostgreSQL probes history files consecutively and
     /// stops at the first missing number.
-    pub const OF_NOBODY: &str =
+    pub const PLACEHOLDER: &str =
         "# skipped: the cluster reserved a higher number for the promotion that made this file\n";
 
     /// The placeholder for archives that another tool manages. Barman rejects a history file without entries, so this
@@ -50,10 +50,10 @@ impl TimelineHistory {
     /// points are lowered to it.
     #[must_use]
     pub fn new(timeline: TimelineId, mut switches: Vec<TimelineSwitch>) -> TimelineHistory {
-        let mut left = Lsn(u64::MAX);
+        let mut switch_point = Lsn(u64::MAX);
         for switch in switches.iter_mut().rev() {
-            left = left.min(switch.end);
-            switch.end = left;
+            switch_point = switch_point.min(switch.end);
+            switch.end = switch_point;
         }
         TimelineHistory { timeline, switches }
     }
@@ -97,7 +97,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_a_later_ancestor_has_left_before_is_left_too() {
+    fn earlier_switch_point_truncates_older_ancestors() {
         let content = "1\t0/10\tx\n2\t0/80\tx\n3\t0/71\tafter LSN 0/70\n";
         let history = TimelineHistory::parse(TimelineId(4), content).expect("a history");
         for (timeline, end) in [(1, Some(0x10)), (2, Some(0x71)), (3, Some(0x71)), (5, None)] {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_history_file() {
+    fn rejects_malformed_history_file() {
         assert_eq!(TimelineHistory::parse(TimelineId(2), "garbage"), None);
         assert_eq!(TimelineHistory::parse(TimelineId(2), "1\tnot-an-lsn"), None);
     }
@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_history_is_read_line_by_line_or_not_at_all(
+        fn parses_every_line_or_fails(
             content in prop_oneof![mangled::any_text(0..80), mangled::text(FILE)],
         ) {
             let lines = content
@@ -135,19 +135,19 @@ mod tests {
             if let Some(history) = TimelineHistory::parse(TimelineId(3), &content) {
                 let lines: Vec<&str> = lines.collect();
                 prop_assert_eq!(history.switches.len(), lines.len(), "a line was left out");
-                let mut left = Lsn(u64::MAX);
+                let mut switch_point = Lsn(u64::MAX);
                 for (switch, line) in history.switches.iter().zip(lines).rev() {
                     let mut words = line.split_whitespace();
                     prop_assert_eq!(words.next().and_then(|word| word.parse().ok()), Some(switch.timeline.0));
                     let end = words.next().and_then(|word| word.parse().ok());
-                    left = left.min(end.expect("a line that was read has a position"));
-                    prop_assert_eq!(left, switch.end);
+                    switch_point = switch_point.min(end.expect("a line that was read has a position"));
+                    prop_assert_eq!(switch_point, switch.end);
                 }
             }
         }
 
         #[test]
-        fn no_ancestor_is_left_before_an_older_one_and_each_position_is_on_one_timeline(
+        fn switch_points_are_sorted_and_match_postgresql(
             ends in proptest::collection::vec(0..100_u64, 0..6),
             at in 0..100_u64,
         ) {

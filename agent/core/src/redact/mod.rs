@@ -99,9 +99,9 @@ fn public_words(name: &str, words: &[String]) -> usize {
 #[must_use]
 pub fn arguments(name: &str, words: &[String]) -> Vec<String> {
     let public = public_words(name, words);
-    let mut shown = words[..public].to_vec();
-    shown.resize(words.len(), MASK.to_owned());
-    shown
+    let mut redacted = words[..public].to_vec();
+    redacted.resize(words.len(), MASK.to_owned());
+    redacted
 }
 
 /// Redacts the output of a program, which may repeat its `arguments`. Short arguments are kept, because they also occur
@@ -169,11 +169,11 @@ pub fn setting_error(name: &str, value: &str, message: &str) -> String {
 pub fn rejected_line(line: &str, message: &str) -> (String, String) {
     let name = line.split([' ', '\t', '=']).next().unwrap_or_default();
     let value = line[name.len()..].trim_start_matches([' ', '\t', '=']);
-    let shown = format!("{}{}", &line[..line.len() - value.len()], setting(name, value));
+    let redacted = format!("{}{}", &line[..line.len() - value.len()], setting(name, value));
     // The message about a continued line can quote the next one.
     match line.ends_with('\\') {
-        true => (shown, quoted(message)),
-        false => (shown, setting_error(name, value, message)),
+        true => (redacted, quoted(message)),
+        false => (redacted, setting_error(name, value, message)),
     }
 }
 
@@ -238,13 +238,13 @@ pub fn record(input: &str) -> String {
 }
 
 fn change(key: &str, values: &str) -> String {
-    let side = |value: &str| match value {
+    let redact_value = |value: &str| match value {
         "not set" | "empty" => value.to_owned(),
         _ => setting(key, value),
     };
     match values.split_once(" -> ") {
-        Some((old, new)) if !new.contains(" -> ") => format!("{} -> {}", side(old), side(new)),
-        _ => side(values),
+        Some((old, new)) if !new.contains(" -> ") => format!("{} -> {}", redact_value(old), redact_value(new)),
+        _ => redact_value(values),
     }
 }
 

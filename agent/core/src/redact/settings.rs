@@ -29,7 +29,7 @@ pub struct RedactedSettings {
 
 impl RedactedSettings {
     #[must_use]
-    pub fn of(state: &ClusterState) -> RedactedSettings {
+    pub fn from_state(state: &ClusterState) -> RedactedSettings {
         let past = state.past_settings.iter().map(|past| &past.settings);
         RedactedSettings::new(past.chain([&state.settings]))
     }
@@ -37,7 +37,7 @@ impl RedactedSettings {
     pub(super) fn new<'a>(versions: impl IntoIterator<Item = &'a Settings>) -> RedactedSettings {
         let versions = versions
             .into_iter()
-            .map(|settings| (settings.version, settings.named()));
+            .map(|settings| (settings.version, settings.to_map()));
         RedactedSettings {
             versions: versions.collect(),
         }
@@ -63,7 +63,7 @@ impl RedactedSettings {
     #[must_use]
     pub fn show(&self, version: u64, key: &str, value: &str) -> String {
         let stored = self.stored(key);
-        let shown = entries(key, value).into_iter().zip(1..).map(|(entry, number)| {
+        let redacted = entries(key, value).into_iter().zip(1..).map(|(entry, number)| {
             let spans = scan::setting(key, entry);
             if spans.is_empty() {
                 return entry.to_owned();
@@ -72,7 +72,7 @@ impl RedactedSettings {
             let (version, number) = first.map_or((version, number), |first| (first.0, first.1));
             scan::replace(entry, spans, &placeholder(version, number))
         });
-        shown.collect::<Vec<_>>().join("\n")
+        redacted.collect::<Vec<_>>().join("\n")
     }
 
     /// Replaces the placeholders in `settings` with the secrets that they refer to.
@@ -80,7 +80,7 @@ impl RedactedSettings {
     /// # Errors
     /// A placeholder is ambiguous, or is in a place that could disclose its secret.
     pub fn restore(&self, settings: &mut Settings) -> Result<(), UnknownSecret> {
-        for (key, value) in settings.named() {
+        for (key, value) in settings.to_map() {
             if !super::has_placeholder(&value) {
                 continue;
             }

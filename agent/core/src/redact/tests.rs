@@ -3,7 +3,7 @@ use crate::cluster::Settings;
 use proptest::prelude::*;
 
 const HBA: &str = "postgres.hba";
-const PLANTED: [(&str, &str); 18] = [
+const SECRET_SETTINGS: [(&str, &str); 18] = [
     ("postgres.parameters.archive_command", "curl -u a:MARKER -T %p a"),
     (
         "postgres.parameters.archive_command",
@@ -60,15 +60,15 @@ fn version(version: u64, key: &str, value: &str) -> Settings {
 fn restored(view: &RedactedSettings, key: &str, value: &str) -> Option<String> {
     let mut settings = version(0, key, value);
     view.restore(&mut settings).ok()?;
-    settings.named().remove(key)
+    settings.to_map().remove(key)
 }
 
 #[test]
-fn each_kind_of_secret_is_hidden_and_survives_a_round_trip() {
-    for (key, value) in PLANTED {
+fn secrets_are_hidden_and_survive_round_trip() {
+    for (key, value) in SECRET_SETTINGS {
         let settings = version(1, key, value);
         let view = RedactedSettings::new([&settings]);
-        let shown = view.show(1, key, value);
+        let redacted = view.show(1, key, value);
         let mut request = serde_json::json!([{ "key": key, "value": value }, settings]);
         json(&mut request);
         let released = record(&format!(
@@ -78,17 +78,17 @@ fn each_kind_of_secret_is_hidden_and_survives_a_round_trip() {
         let change = Settings::default().changes_to(&settings).remove(0);
         let error = setting_error(key, value, "invalid value \"MARKER\"");
         let all = format!(
-            "{shown} {request} {released} {change} {error} {:?}",
+            "{redacted} {request} {released} {change} {error} {:?}",
             settings.postgres
         );
         assert!(!all.contains("MARKER"), "{all}");
-        assert_eq!(restored(&view, key, &shown).as_deref(), Some(value));
+        assert_eq!(restored(&view, key, &redacted).as_deref(), Some(value));
         assert_eq!(restored(&view, key, &setting(key, value)).as_deref(), Some(value));
     }
 }
 
 #[test]
-fn ordinary_values_remain() {
+fn ordinary_values_are_not_redacted() {
     for (key, value) in [
         (HBA, "host all all all password\nhost all all all md5"),
         ("password_encryption", "scram-sha-256"),
@@ -122,24 +122,24 @@ fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
         restored(&view, HBA, &pair("<redacted:2.2>", "<redacted:1.1>")),
         Some(pair("c", "a"))
     );
-    let shown = entry("<redacted:2.2>");
+    let redacted = entry("<redacted:2.2>");
     let narrow = |entry: &str| entry.replace("host all", "hostssl shop");
-    assert_eq!(restored(&view, HBA, &narrow(&shown)), Some(narrow(&entry("c"))));
+    assert_eq!(restored(&view, HBA, &narrow(&redacted)), Some(narrow(&entry("c"))));
     for edited in [
         entry(MASK),
-        shown.replace("ldapserver=a", "ldapserver=b"),
-        shown.replace("ldapbindpasswd", "ldapprefix"),
-        shown.replace("host ", "host \""),
-        format!("{shown} ldapserver=b"),
-        format!("host \\\n# comment\n{shown}"),
+        redacted.replace("ldapserver=a", "ldapserver=b"),
+        redacted.replace("ldapbindpasswd", "ldapprefix"),
+        redacted.replace("host ", "host \""),
+        format!("{redacted} ldapserver=b"),
+        format!("host \\\n# comment\n{redacted}"),
     ] {
         assert_eq!(restored(&view, HBA, &edited), None, "{edited}");
     }
-    assert_eq!(restored(&view, "postgres.ident", &shown), None);
+    assert_eq!(restored(&view, "postgres.ident", &redacted), None);
 }
 
 #[test]
-fn a_schema_dump_loses_only_the_credentials() {
+fn schema_dump_redacts_only_credentials() {
     let dump = "-- Name: it's\nCREATE FUNCTION f() RETURNS text AS $_$ ' $1 $_$;\n\
         CREATE USER MAPPING FOR \"a'\" SERVER s OPTIONS (\n    password 'a'';b'\n);\n\
         CREATE SERVER s FOREIGN DATA WRAPPER w OPTIONS (host 'a', fetch_size '10');\n\
@@ -187,7 +187,7 @@ proptest! {
 }
 
 #[test]
-fn errors_of_psql_lose_their_secrets() {
+fn psql_errors_are_redacted() {
     for detail in [
         "DETAIL:  host=a password=MARKER",
         "LINE 1: ALTER ROLE r PASSWORD 'MARKER'",

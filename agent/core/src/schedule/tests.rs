@@ -10,7 +10,7 @@ fn schedule(text: &str) -> Schedule {
 }
 
 #[test]
-fn due_times_by_the_calendar() {
+fn computes_last_and_next_due_times() {
     let cases = [
         ("0 2 * * *", DAY + 3 * HOUR, DAY + 2 * HOUR, DAY + 26 * HOUR),
         ("0 2 * * *", DAY + 2 * HOUR, DAY + 2 * HOUR, DAY + 26 * HOUR),
@@ -45,7 +45,7 @@ fn due_times_by_the_calendar() {
 }
 
 #[test]
-fn what_was_due_before_the_schedule_was_set_is_not_due() {
+fn ignores_due_times_before_schedule_was_set() {
     let daily = schedule("0 2 * * *");
     assert_eq!(daily.last_due(DAY + HOUR, DAY - 22 * HOUR), None);
     assert_eq!(daily.last_due(DAY + HOUR, DAY - 23 * HOUR), Some(DAY - 22 * HOUR));
@@ -53,7 +53,7 @@ fn what_was_due_before_the_schedule_was_set_is_not_due() {
 }
 
 #[test]
-fn cron_s_other_words_are_known() {
+fn normalizes_macros_and_names() {
     for (text, plain) in [
         ("@daily", "0 0 * * *"),
         ("@Hourly", "0 * * * *"),
@@ -79,7 +79,7 @@ fn cron_s_other_words_are_known() {
 }
 
 #[test]
-fn a_leap_day_is_found_and_no_day_is_refused() {
+fn finds_leap_day_and_rejects_impossible_date() {
     let leap = schedule("0 0 29 2 *");
     // 2028-02-29.
     assert_eq!(leap.next_after(DAY), Some(21_243 * DAY_MS));
@@ -87,7 +87,7 @@ fn a_leap_day_is_found_and_no_day_is_refused() {
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused() {
+fn rejects_invalid_schedules() {
     for text in [
         "daily",
         "every",
@@ -114,7 +114,7 @@ fn what_cannot_be_meant_is_refused() {
 
 proptest! {
     #[test]
-    fn the_next_due_time_is_the_last_one_once_it_has_come(
+    fn next_and_last_due_times_agree(
         minute in 0..60_u64, hour in 0..24_u64, now in 0..4_102_444_800_000_u64,
     ) {
         let schedule = schedule(&format!("{minute} {hour} * * *"));
@@ -125,7 +125,7 @@ proptest! {
     }
 
     #[test]
-    fn rubbish_is_refused_or_has_due_times(text in mangled::text("*/15 2-4 1,15 * mon")) {
+    fn corrupted_input_is_rejected_or_has_due_times(text in mangled::text("*/15 2-4 1,15 * mon")) {
         if let Ok(Some(schedule)) = Schedule::parse(&text) {
             prop_assert!(schedule.next_after(DAY).is_some());
         }

@@ -2,9 +2,9 @@
 
 use crate::clock::{MS, Time};
 use crate::losses::Losses;
-use crate::postgres::{Commit, Run, Who};
+use crate::postgres::{Commit, RunState, CommitOrigin};
 use crate::raft::{id, index};
-use crate::wal::Place;
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::{
     Cause, ClusterState, Command, FEATURE_LEVEL, MemberKind, Quorum, Replica, SyncMode, SyncSite,
@@ -25,17 +25,17 @@ pub struct Checks {
     /// The epoch and WAL branch of the latest promotion.
     pub newest: Option<(Epoch, usize)>,
     /// Data directories that were rewound, each with its position before the rewind.
-    pub rewound: Vec<(Replica, Place)>,
-    rows: Vec<Position>,
+    pub rewound: Vec<(Replica, WalPoint)>,
+    first_commits: Vec<Position>,
     timelines: BTreeSet<u32>,
     /// For each node, the time since which its server has been writable without a lease.
-    pub lapsed: BTreeMap<usize, Time>,
+    pub lease_expired_since: BTreeMap<usize, Time>,
     /// The number of acknowledged commits when the cluster first converged. Later commits prove that it accepts writes.
-    pub whole_at: Option<u64>,
+    pub commits_at_convergence: Option<u64>,
 }
 
 /// Decision rules that may produce neither an action nor a blocking reason.
-const AT_REST: [&str; 13] = [
+const IDLE_RULES: [&str; 13] = [
     "follows-the-other-site",
     "streaming",
     "primary-serves",
@@ -52,24 +52,24 @@ const AT_REST: [&str; 13] = [
 ];
 
 /// The time allowed for an agent to kill a manually promoted server: one observation and one fence.
-pub fn allowed_to_end() -> Time {
+pub fn manual_promotion_kill_timeout() -> Time {
     2_000 * MS
 }
 
 impl World {
     pub fn violation(&mut self, text: &str) {
         if self.checks.violation.is_none() {
-            self.note(|| format!("VIOLATION: {text}"));
+            self.trace(|| format!("VIOLATION: {text}"));
             self.checks.violation = Some(format!("at {} ms: {text}", self.now / MS));
         }
     }
 
     /// Checks a commit at the moment that it is acknowledged to its session.
     pub fn check_acknowledged(&mut self, node: usize, commit: Commit) {
-        self.adopt_what_was_granted(node);
+        self.adopt_if_timeline_granted(node);
         let epoch = self.nodes[node].server.epoch;
-        if commit.who != Who::Client {
-            self.checks.rows.push(self.wal.position(commit.place));
+        if commit.origin != CommitOrigin::Client {
+            self.checks.first_commits.push(self.wal.position(commit.position));
         }
         self.checks.acknowledged += 1;
         if epoch < self.checks.newest_acknowledged && !self.nodes[node].unguarded {
@@ -80,31 +80,31 @@ impl World {
             ));
         }
         self.checks.newest_acknowledged = self.checks.newest_acknowledged.max(epoch);
-        self.check_kept(node, commit.place);
-        self.check_recorded(node, commit.place);
+        self.check_commit_kept(node, commit.position);
+        self.check_rule_recorded(node, commit.position);
     }
 
     /// Checks that a recorded synchronous rule justifies acknowledging the commit.
-    fn check_recorded(&mut self, node: usize, commit: Place) {
+    fn check_rule_recorded(&mut self, node: usize, commit: WalPoint) {
         let state = self.raft.newest();
         if state.holder != Some(id(node)) {
             return;
         }
-        let holders = self.holders_of(commit);
+        let holders = self.replicas_with(commit);
         // A standby may have confirmed the commit before it was rewound, if the confirmation was in transit or the
         // primary was stalled.
-        let had_it = |member: &Replica| {
+        let had_commit = |member: &Replica| {
             let mut rewound = self.checks.rewound.iter();
-            rewound.any(|(replica, place)| replica == member && self.wal.contains(*place, commit))
+            rewound.any(|(replica, point)| replica == member && self.wal.contains(*point, commit))
         };
-        let has_it = |member: &Replica| {
+        let has_commit = |member: &Replica| {
             let now = holders.iter().any(|holder| {
                 holder.node == member.node && (member.data.is_none() || member.data == holder.data)
             });
-            now || had_it(member)
+            now || had_commit(member)
         };
         let explained = Quorum::possible(&state.sync).iter().any(|rule| {
-            let have = rule.members.iter().filter(|member| has_it(member)).count();
+            let have = rule.members.iter().filter(|member| has_commit(member)).count();
             rule.primary.is_some_and(|primary| primary.node == id(node)) && have >= rule.k as usize
         });
         if !explained {
@@ -116,12 +116,12 @@ impl World {
         }
     }
 
-    pub fn check_promotion(&mut self, node: usize, epoch: Epoch, place: Place) {
-        let young = self.now < self.nodes[node].agent_since + 1_000 * MS;
+    pub fn check_promotion(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
+        let recently_started = self.now < self.nodes[node].agent_since + 1_000 * MS;
         let it = &self.nodes[node];
         let resumed = it.resumed.is_some_and(|at| self.now < at + 1_000 * MS);
-        let watched = it.guard.is_some() && !it.suspended && !resumed;
-        if !watched && (self.nodes[node].agent.is_none() || self.nodes[node].frozen || young) {
+        let guarded = it.guard.is_some() && !it.host_frozen && !resumed;
+        if !guarded && (self.nodes[node].agent.is_none() || self.nodes[node].frozen || recently_started) {
             self.nodes[node].unguarded = true;
         }
         let unguarded = self.nodes[node].unguarded;
@@ -136,7 +136,7 @@ impl World {
         }
         for other in 0..self.nodes.len() {
             let it = &self.nodes[other];
-            let by_grant = it.server.writable() && it.halted.is_none() && it.server.by_hand.is_none();
+            let by_grant = it.server.writable() && it.halted.is_none() && it.server.manually_promoted_at.is_none();
             if other != node && by_grant && !it.unguarded && !unguarded {
                 self.violation(&format!(
                     "two primaries: n{} while n{} is writable",
@@ -146,8 +146,8 @@ impl World {
             }
         }
         if self.checks.newest.is_none_or(|(newest, _)| newest < epoch) {
-            self.checks.newest = Some((epoch, place.branch));
-            self.check_nothing_lost(epoch, place);
+            self.checks.newest = Some((epoch, point.branch));
+            self.check_nothing_lost(epoch, point);
         }
     }
 
@@ -172,14 +172,14 @@ impl World {
                 if change.cause != Cause::PledgeRepair && !self.checks.timelines.insert(after.timeline.0) {
                     self.violation(&format!("timeline {} is reserved twice", after.timeline));
                 }
-                let by_hand = matches!(
+                let operator_initiated = matches!(
                     change.cause,
                     Cause::PledgeRepair | Cause::Switchover | Cause::ManualFailover | Cause::Restore
                 );
-                if before.pause.is_some() && !by_hand {
+                if before.pause.is_some() && !operator_initiated {
                     self.violation("a paused cluster changes its primary by itself");
                 }
-                if change.cause == Cause::Failover && !before.may_take_over(change.to) {
+                if change.cause == Cause::Failover && !before.is_auto_promotable(change.to) {
                     self.violation("an automatic failover promotes a node that its tags exclude");
                 }
                 let restore = before.restores.running.as_ref();
@@ -203,7 +203,7 @@ impl World {
                     timeline: *timeline,
                     lsn: *lsn,
                 };
-                if !self.checks.rows.contains(&row) {
+                if !self.checks.first_commits.contains(&row) {
                     self.violation("the gate opens before the epoch's first row is acknowledged");
                 }
             }
@@ -212,7 +212,7 @@ impl World {
     }
 
     /// Checks that applying the same command again changes nothing.
-    pub fn check_replay(&mut self, command: &Command, state: &ClusterState) {
+    pub fn check_idempotent(&mut self, command: &Command, state: &ClusterState) {
         if matches!(command, Command::Note { .. }) || self.mutant.is_some() {
             return;
         }
@@ -237,8 +237,8 @@ impl World {
     /// Checks that no server stays writable for longer than the fence time after its lease has expired.
     pub fn check_leases(&mut self) {
         for node in 0..self.nodes.len() {
-            self.adopt_what_was_granted(node);
-            self.check_by_hand(node);
+            self.adopt_if_timeline_granted(node);
+            self.check_manual_promotion_fenced(node);
             let reading = self.reading(node);
             let it = &self.nodes[node];
             // The guard may still hold a deadline from the agent's previous incarnation.
@@ -246,24 +246,24 @@ impl World {
                 .guard
                 .and_then(|guard| guard.armed())
                 .is_some_and(|(_, until)| !reading.any_reached(until));
-            let lapsed = it.server.run == Run::Primary
+            let lease_expired = it.server.run == RunState::Primary
                 && !it.unguarded
                 && it.halted.is_none()
                 // These cases have their own time limits.
-                && it.server.by_hand.is_none()
+                && it.server.manually_promoted_at.is_none()
                 && it.server.serves_until.is_none()
                 && !inherited
                 && it.agent.as_ref().is_some_and(|agent| {
                     let old = agent
                         .old_deadline
                         .is_some_and(|deadline| !reading.any_reached(deadline));
-                    !old && agent.holder.as_ref().is_none_or(|holder| !holder.valid(reading))
+                    !old && agent.holder.as_ref().is_none_or(|holder| !holder.is_valid(reading))
                 });
-            if !lapsed {
-                self.checks.lapsed.remove(&node);
+            if !lease_expired {
+                self.checks.lease_expired_since.remove(&node);
                 continue;
             }
-            let since = *self.checks.lapsed.entry(node).or_insert(self.now);
+            let since = *self.checks.lease_expired_since.entry(node).or_insert(self.now);
             if self.now.saturating_sub(since) > self.plan.settings.timing.fence_ms * MS + MS {
                 self.violation(&format!("n{} is writable although its lease is over", node + 1));
             }
@@ -279,13 +279,13 @@ impl World {
         reasons: &[Reason],
         wakes: bool,
     ) {
-        if actions == 0 && !wakes && !reasons.iter().any(|reason| !reason.open) && !AT_REST.contains(&rule) {
+        if actions == 0 && !wakes && !reasons.iter().any(|reason| !reason.open) && !IDLE_RULES.contains(&rule) {
             self.violation(&format!("n{} waits ({rule}) and does not say for what", node + 1));
         }
     }
 
     /// Returns why the cluster has not converged yet, or an empty string if it has.
-    pub fn why_not_whole(&self) -> String {
+    pub fn convergence_blocker(&self) -> String {
         let state = self.raft.newest();
         let Some(holder) = state.holder else {
             return self.with_reasons("there is no holder");
@@ -296,12 +296,12 @@ impl World {
         let valid = it.agent.as_ref().is_some_and(|a| {
             a.holder
                 .as_ref()
-                .is_some_and(|h| h.epoch() == state.epoch && h.valid(reading))
+                .is_some_and(|h| h.epoch() == state.epoch && h.is_valid(reading))
         });
         if !valid {
             return self.with_reasons("the holder has no lease");
         }
-        if it.server.run != Run::Primary || state.promotion.is_none() {
+        if it.server.run != RunState::Primary || state.promotion.is_none() {
             return self.with_reasons("the holder does not serve");
         }
         if it
@@ -311,7 +311,7 @@ impl World {
         {
             return self.with_reasons("the gate is shut");
         }
-        let place = it.server.place().expect("a primary has data");
+        let point = it.server.position().expect("a primary has data");
         let mut waited_for = Vec::new();
         for node in state
             .members
@@ -326,7 +326,7 @@ impl World {
                 continue;
             }
             let server = &self.nodes[node].server;
-            let streams = server.run == Run::Standby
+            let streams = server.run == RunState::Standby
                 && server.receiver.as_ref().is_some_and(|receiver| {
                     let named = state.streams_from(id(node)) == Some(id(receiver.upstream));
                     (receiver.upstream == primary || named)
@@ -336,8 +336,8 @@ impl World {
                 });
             if !streams
                 || !server
-                    .place()
-                    .is_some_and(|there| self.wal.contains(place, there))
+                    .position()
+                    .is_some_and(|there| self.wal.contains(point, there))
             {
                 return self.with_reasons(&format!("n{} does not stream", node + 1));
             }
@@ -345,12 +345,12 @@ impl World {
                 .receiver
                 .as_ref()
                 .is_some_and(|receiver| receiver.upstream == primary);
-            if directly && state.may_be_waited_for(id(node)) {
+            if directly && state.may_be_synchronous(id(node)) {
                 waited_for.push(id(node));
             }
         }
         let rule = state.sync_rule().expect("a holder has a rule");
-        if state.sync_unsettled() || state.voters.unsettled() {
+        if state.has_multiple_sync_rules() || state.voters.has_old_sets() {
             return self.with_reasons("a walk is under way");
         }
         // A rewound or copied standby counts again once the rule lists its new data ID.
@@ -359,10 +359,10 @@ impl World {
                 node: id(node),
                 data: self.data_of(node),
             };
-            !rule.members.contains(&replica.node) || !rule.names_data() || rule.lists(replica)
+            !rule.members.contains(&replica.node) || !rule.has_data_ids() || rule.lists(replica)
         };
-        let wanted = state.standbys_wanted() as usize;
-        let apart = |node: &NodeId| state.are_apart(holder, *node);
+        let wanted = state.required_standbys() as usize;
+        let apart = |node: &NodeId| state.in_different_sites(holder, *node);
         if state.settings.sync_site == SyncSite::Other
             && waited_for.iter().filter(|node| apart(node)).count() >= wanted
         {
@@ -370,11 +370,11 @@ impl World {
         }
         if waited_for
             .iter()
-            .filter(|node| state.may_take_over(**node))
+            .filter(|node| state.is_auto_promotable(**node))
             .count()
             >= wanted
         {
-            waited_for.retain(|node| state.may_take_over(*node));
+            waited_for.retain(|node| state.is_auto_promotable(*node));
         }
         let full = state.settings.sync_mode == SyncMode::Async
             || (rule.members.len() == waited_for.len()
@@ -383,7 +383,7 @@ impl World {
         if !full {
             return self.with_reasons("the synchronous set is not full");
         }
-        if state.level < FEATURE_LEVEL || !state.names_data() {
+        if state.level < FEATURE_LEVEL || !state.uses_data_ids() {
             return self.with_reasons("the feature level is not in use");
         }
         if state.switchover.is_some() || state.failover_order.is_some() {
@@ -400,7 +400,7 @@ impl World {
     /// Returns whether several commits were acknowledged since the cluster first converged.
     pub fn acknowledges_commits(&mut self) -> bool {
         let acknowledged = self.checks.acknowledged;
-        acknowledged > *self.checks.whole_at.get_or_insert(acknowledged) + self.nodes.len() as u64
+        acknowledged > *self.checks.commits_at_convergence.get_or_insert(acknowledged) + self.nodes.len() as u64
     }
 
     fn with_reasons(&self, what: &str) -> String {

@@ -5,7 +5,7 @@ use crate::mutants::Mutant;
 use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::Release;
-use agent_core::decide::cluster::{self, ClusterAction, CoordinatorView, Round, Word};
+use agent_core::decide::cluster::{self, ClusterAction, CoordinatorView, ReleaseRound, PrimaryWalEstimate};
 use agent_core::ids::Epoch;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,13 +14,13 @@ use std::time::Duration;
 impl World {
     pub fn coordinate(&mut self, node: usize) {
         self.agent(node).coordinate_pending = false;
-        if !self.believes_to_lead(node) {
+        if !self.believes_is_leader(node) {
             return;
         }
         let state = self.state(node);
         let now = self.nodes[node].clock.mono(self.now);
         let wall = self.wall();
-        self.notice_stray_pledges(node);
+        self.track_orphaned_pledges(node);
         self.track_silent_jobs(node, &state);
         let mutated = Mutant::coordinators_state(self.mutant, &state);
         let knows_lag = self.mutant != Some(Mutant::UnknownLagIsNone);
@@ -39,9 +39,9 @@ impl World {
         if !knows_lag {
             // The mutant assumes that the highest pledged position is the primary's end of WAL.
             let round = view.memory.round.as_ref();
-            let told = round.map(|round| round.released.values().filter_map(|release| release.position));
-            view.memory.word = Word {
-                end: told.and_then(Iterator::max),
+            let positions = round.map(|round| round.released.values().filter_map(|release| release.position));
+            view.memory.word = PrimaryWalEstimate {
+                end: positions.and_then(Iterator::max),
                 told: Some(now),
                 lived: None,
             };
@@ -58,7 +58,7 @@ impl World {
             decision.wake_at.is_some(),
         );
         if !decision.actions.is_empty() || self.verbose {
-            self.note(|| format!("n{} coordinator: {}", node + 1, decision.rule));
+            self.trace(|| format!("n{} coordinator: {}", node + 1, decision.rule));
         }
         self.agent(node).coordinator_reasons = decision.reasons;
         for action in decision.actions {
@@ -72,20 +72,20 @@ impl World {
                     receipt,
                     wait_for,
                 } => {
-                    let asked: std::collections::BTreeSet<_> = state.members.keys().copied().collect();
+                    let recipients: std::collections::BTreeSet<_> = state.members.keys().copied().collect();
                     let round = &mut self.agent(node).coordinator.round;
                     match round.as_mut().filter(|round| round.epoch == epoch) {
                         Some(round) => {
                             round.asked = now;
-                            round.pending = asked;
+                            round.pending = recipients;
                         }
                         None => {
-                            *round = Some(Round {
+                            *round = Some(ReleaseRound {
                                 epoch,
                                 started: now,
                                 asked: now,
                                 released: BTreeMap::new(),
-                                pending: asked,
+                                pending: recipients,
                             });
                         }
                     }
@@ -103,22 +103,22 @@ impl World {
         }
     }
 
-    fn notice_stray_pledges(&mut self, node: usize) {
+    fn track_orphaned_pledges(&mut self, node: usize) {
         let state = self.state(node);
         let now = self.nodes[node].clock.mono(self.now);
-        let mends = self.mutant != Some(Mutant::NoPledgeRepair);
+        let repair_enabled = self.mutant != Some(Mutant::NoPledgeRepair);
         let agent = self.agent(node);
-        let stray = agent
+        let orphaned = agent
             .reports
             .reports
             .values()
             .any(|(_, report)| report.pledge > state.epoch);
-        let well = state
+        let holder_healthy = state
             .holder
             .and_then(|holder| agent.reports.fresh(holder, now, Duration::from_secs(1)))
             .and_then(|report| report.holder)
             .is_some_and(|held| held.epoch == state.epoch && !held.left.is_zero());
-        if stray && well && mends {
+        if orphaned && holder_healthy && repair_enabled {
             agent.coordinator.stray_pledge_since.get_or_insert(now);
         } else {
             agent.coordinator.stray_pledge_since = None;

@@ -2,35 +2,35 @@
 
 use crate::clock::MS;
 use crate::event::Event;
-use crate::faults::Trouble;
-use crate::postgres::{Data, Run};
+use crate::faults::FaultEvent;
+use crate::postgres::{Data, RunState};
 use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::{EpochRecord, MemberKind, Pledged, Quorum};
-use agent_core::decide::node::BackupSight;
+use agent_core::decide::node::RestorableBackup;
 use agent_core::ids::{DataId, Epoch};
 use agent_core::pg::{ControlState, Lsn};
 
 impl World {
     /// Saves a copy of a random running server's data, like a backup or a disk snapshot.
-    pub fn keep_a_copy(&mut self) {
+    pub fn save_copy(&mut self) {
         let node = self.rng.index(self.nodes.len());
         let server = &self.nodes[node].server;
-        let runs = matches!(server.run, Run::Primary | Run::Standby) && server.by_hand.is_none();
-        let Some(data) = server.data.filter(|data| runs && !data.strayed) else {
+        let runs = matches!(server.run, RunState::Primary | RunState::Standby) && server.manually_promoted_at.is_none();
+        let Some(data) = server.data.filter(|data| runs && !data.diverged) else {
             return;
         };
-        if self.wal.is_foreign(data.place) {
+        if self.wal.has_ungranted_wal(data.position) {
             return;
         }
         self.copies.push(data);
     }
 
     /// Returns the latest backup, if this run has a repository.
-    pub fn newest_backup(&self) -> Option<BackupSight> {
+    pub fn newest_backup(&self) -> Option<RestorableBackup> {
         let newest = self.copies.last().filter(|_| self.plan.repository)?;
-        let position = self.wal.position(newest.place);
-        Some(BackupSight {
+        let position = self.wal.position(newest.position);
+        Some(RestorableBackup {
             id: (self.copies.len() - 1).to_string(),
             timeline: position.timeline,
             start: Lsn(position.lsn.0 - 1),
@@ -52,50 +52,50 @@ impl World {
     /// replaced data directory, so no data is lost until all rules list data IDs.
     pub fn may_lose_data(&self) -> bool {
         let state = self.raft.newest();
-        state.level > 0 && !state.sync.is_empty() && state.sync.iter().all(|rule| rule.names_data())
+        state.level > 0 && !state.sync.is_empty() && state.sync.iter().all(|rule| rule.has_data_ids())
     }
 
     /// Returns the node's data if it is eligible for promotion, now or after a restart.
-    pub fn usable(&self, node: usize) -> Option<Data> {
+    pub fn usable_data(&self, node: usize) -> Option<Data> {
         let it = &self.nodes[node];
         it.server
             .data
-            .filter(|data| !data.strayed && !it.disk.broken && !self.wal.is_foreign(data.place))
+            .filter(|data| !data.diverged && !it.disk.broken && !self.wal.has_ungranted_wal(data.position))
     }
 
     /// Returns whether the recorded rules guarantee that the nodes other than `without` have every acknowledged commit.
     /// If so, the cluster must recover without an operator. Inspects the disks directly, regardless of which nodes are
     /// running.
-    pub fn can_do_without(&self, without: &[usize]) -> bool {
+    pub fn can_recover_without(&self, without: &[usize]) -> bool {
         let state = self.raft.newest();
-        let left: Vec<(usize, Data)> = (0..self.nodes.len())
+        let remaining: Vec<(usize, Data)> = (0..self.nodes.len())
             .filter(|node| !without.contains(node))
-            .filter_map(|node| Some((node, self.usable(node)?)))
+            .filter_map(|node| Some((node, self.usable_data(node)?)))
             .collect();
         // A node with less WAL than at a later grant has lost some of what it acknowledged.
         let pledged = |epoch: Epoch| -> Pledged {
-            let intact = left.iter().filter(|(node, data)| {
+            let intact = remaining.iter().filter(|(node, data)| {
                 let mut grants = state
                     .history
                     .iter()
                     .filter(|it| it.epoch > epoch && it.holder == id(*node));
-                state.level == 0 || grants.all(|grant| grant.position <= Some(self.wal.position(data.place)))
+                state.level == 0 || grants.all(|grant| grant.position <= Some(self.wal.position(data.position)))
             });
             intact.map(|(node, data)| (id(*node), Some(data.id))).collect()
         };
-        let furthest = left.iter().map(|(_, data)| self.wal.position(data.place)).max();
+        let furthest = remaining.iter().map(|(_, data)| self.wal.position(data.position)).max();
         // A node that has reached a grant's position has all earlier commits. The exception is a grant that accepted
         // data loss and was followed by a grant at a higher position.
         let proved = |epoch: Epoch| {
             let later = || state.history.iter().filter(|record| record.epoch > epoch);
-            let stands = |granted: &&EpochRecord| {
+            let still_valid = |granted: &&EpochRecord| {
                 granted.may_have_lost_bytes.is_none()
                     || later().all(|next| next.epoch <= granted.epoch || next.position <= granted.position)
             };
-            let floor = later().filter(stands).filter_map(|record| record.position).min();
+            let floor = later().filter(still_valid).filter_map(|record| record.position).min();
             state.level > 0 && floor.is_some() && floor <= furthest
         };
-        !left.is_empty()
+        !remaining.is_empty()
             && Quorum::possible(&state.sync)
                 .iter()
                 .all(|quorum| quorum.covered_by(&pledged(quorum.epoch)) || proved(quorum.epoch))
@@ -106,18 +106,18 @@ impl World {
     pub fn damage_unreplayed_wal(&mut self, node: usize) -> bool {
         // The final check requires a failover after a single fault. With this second fault, only the failed primary
         // might have the WAL.
-        if matches!(self.exam, crate::exam::Exam::Running { .. }) || self.scenario.is_some() {
+        if matches!(self.final_check, crate::final_check::FinalCheck::Running { .. }) || self.scenario.is_some() {
             return false;
         }
         // Drawing a random number would change the runs that are known to catch the mutants.
         let chosen = self.mutant.is_none() && self.now.is_multiple_of(7) && self.may_lose_data();
         let Some(mut data) = self
-            .usable(node)
-            .filter(|_| chosen && self.can_do_without(&[node]))
+            .usable_data(node)
+            .filter(|_| chosen && self.can_recover_without(&[node]))
         else {
             return false;
         };
-        let readable = data.place.lsn.midpoint(self.wal.start(data.place.branch)) + 1;
+        let readable = data.position.lsn.midpoint(self.wal.start(data.position.branch)) + 1;
         // A grant that accepted a loss keeps no synchronous rule. If the only copy of its WAL is then damaged, the cluster
         // rightly waits for an operator.
         let accepted_loss = self
@@ -128,28 +128,28 @@ impl World {
             .any(|it| it.may_have_lost_bytes.is_some());
         let has_copy = (0..self.nodes.len())
             .filter(|other| *other != node)
-            .filter_map(|other| self.usable(other))
-            .any(|other| self.wal.contains(other.place, data.place));
-        if readable >= data.place.lsn || (accepted_loss && !has_copy) {
+            .filter_map(|other| self.usable_data(other))
+            .any(|other| self.wal.contains(other.position, data.position));
+        if readable >= data.position.lsn || (accepted_loss && !has_copy) {
             return false;
         }
-        self.tally
+        self.coverage
             .count("a standby could not replay the WAL that it had pledged");
-        self.note(|| format!("--- n{} can replay only up to {readable}", node + 1));
+        self.trace(|| format!("--- n{} can replay only up to {readable}", node + 1));
         self.kill_server(node);
-        data.place.lsn = readable;
+        data.position.lsn = readable;
         self.nodes[node].server.data = Some(data);
         true
     }
 
     /// Empties a node's disk, or replaces its data with an older copy.
-    pub fn lose_a_disk(&mut self, node: usize) {
+    pub fn lose_disk(&mut self, node: usize) {
         let rarely = self.rng.chance(100);
-        let left = (0..self.nodes.len()).any(|other| other != node && self.usable(other).is_some());
+        let remaining = (0..self.nodes.len()).any(|other| other != node && self.usable_data(other).is_some());
         if self.nodes[node].kind == MemberKind::Witness
             || !self.may_lose_data()
-            || !left
-            || !(rarely || self.can_do_without(&[node]))
+            || !remaining
+            || !(rarely || self.can_recover_without(&[node]))
         {
             return;
         }
@@ -158,13 +158,13 @@ impl World {
         } else {
             Some(*self.rng.pick(&self.copies.clone()))
         };
-        self.tally.count(match older {
+        self.coverage.count(match older {
             None => "a data directory was emptied",
             Some(_) => "a data directory was swapped for an older copy",
         });
         self.empty_disk(node);
         if let Some(copy) = older {
-            let id = self.new_data(node);
+            let id = self.allocate_data_id(node);
             // A file system snapshot looks like a crashed server, whereas a backup is marked as needing recovery.
             let unrecovered = self.rng.chance(500);
             self.nodes[node].server.data = Some(Data {
@@ -175,27 +175,27 @@ impl World {
         }
         if self.rng.chance(600) {
             // Restart the whole machine. The agent's state survives.
-            self.guard_starts_anew(node);
+            self.reset_guard(node);
             let delay = self.rng.mostly_short(30, 4_000) * MS;
             self.crash_agent(node, delay);
         } else {
-            self.look_soon(node);
+            self.wake_node_loop(node);
         }
     }
 
     pub fn empty_disk(&mut self, node: usize) {
-        self.note(|| format!("--- n{} loses its data directory", node + 1));
+        self.trace(|| format!("--- n{} loses its data directory", node + 1));
         self.kill_server(node);
         let server = &mut self.nodes[node].server;
         // Operations in progress on the old data directory fail.
-        server.life += 1;
+        server.incarnation += 1;
         let lost = server.data.take();
-        self.lost.extend(lost.map(|data| (node, data)));
+        self.lost_data.extend(lost.map(|data| (node, data)));
     }
 
     /// Allocates the data ID for a directory that was just initialized, copied, restored or rewound.
-    pub fn new_data(&mut self, node: usize) -> DataId {
-        if self.mutant == Some(crate::mutants::Mutant::DataGoByTheirNode) {
+    pub fn allocate_data_id(&mut self, node: usize) -> DataId {
+        if self.mutant == Some(crate::mutants::Mutant::DataIdentifiedByNode) {
             return DataId(u32::try_from(node).expect("a small number"));
         }
         self.directories += 1;
@@ -204,52 +204,52 @@ impl World {
 
     /// Crashes a new lease holder before or just after its promotion. With `others`, all other data nodes also lose
     /// their disks.
-    pub fn doom(&mut self, node: usize, others: bool) {
-        let promoted = self.nodes[node].server.run == Run::Primary;
-        self.tally.count(match promoted {
+    pub fn crash_new_holder(&mut self, node: usize, others: bool) {
+        let promoted = self.nodes[node].server.run == RunState::Primary;
+        self.coverage.count(match promoted {
             true => "a new holder died just after its promotion",
             false => "a new holder died before its promotion",
         });
-        let back_in = self.rng.mostly_short(100, 6_000) * MS;
-        self.die(node, back_in);
+        let downtime = self.rng.mostly_short(100, 6_000) * MS;
+        self.power_cycle(node, downtime);
         if !others || !self.may_lose_data() {
             return;
         }
         let rest: Vec<usize> = (0..self.nodes.len())
             .filter(|other| *other != node && self.nodes[*other].kind == MemberKind::Data)
             .collect();
-        if !self.can_do_without(&rest) {
+        if !self.can_recover_without(&rest) {
             return;
         }
-        self.tally
+        self.coverage
             .count("a new holder died, and all others lost their disks");
         for other in rest {
             self.empty_disk(other);
-            self.guard_starts_anew(other);
+            self.reset_guard(other);
             let delay = self.rng.mostly_short(30, 4_000) * MS;
             self.crash_agent(other, delay);
         }
     }
 
-    /// Cuts a machine's power, and restores it after `back_in`.
-    pub fn die(&mut self, node: usize, back_in: u64) {
+    /// Cuts a machine's power, and restores it after `downtime`.
+    pub fn power_cycle(&mut self, node: usize, downtime: u64) {
         self.kill_server(node);
-        self.guard_starts_anew(node);
-        self.crash_agent(node, back_in);
+        self.reset_guard(node);
+        self.crash_agent(node, downtime);
     }
 
     /// If `command` is a grant and a crash of the next lease holder is planned, schedules that crash.
-    pub fn doom_follows(&mut self, command: &agent_core::cluster::Command) {
+    pub fn schedule_holder_crash(&mut self, command: &agent_core::cluster::Command) {
         let agent_core::cluster::Command::ChangeEpoch(change) = command else {
             return;
         };
-        let Some(others) = self.doomed.filter(|_| !self.healed) else {
+        let Some(others) = self.pending_holder_crash.filter(|_| !self.healed) else {
             return;
         };
-        self.doomed = None;
+        self.pending_holder_crash = None;
         let node = crate::raft::index(change.to);
         let delay = self.rng.mostly_short(0, 300 * MS);
-        self.after(delay, Event::Trouble(Trouble::Doom { node, others }));
+        self.after(delay, Event::Fault(FaultEvent::CrashNewHolder { node, others }));
     }
 
     /// Returns a copy of `data` as it appears on the target. The control file's state follows the source server's.

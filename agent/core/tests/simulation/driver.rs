@@ -5,16 +5,16 @@ use crate::event::Timer;
 use crate::jobs::Job;
 use crate::mutants::Mutant;
 use crate::node::Agent;
-use crate::postgres::{Run, Who};
+use crate::postgres::{RunState, CommitOrigin};
 use crate::raft::id;
 use crate::tasks::Tasks;
-use crate::wal::Place;
-use crate::world::{REPORT, World};
+use crate::wal::WalPoint;
+use crate::world::{REPORT_INTERVAL, World};
 use agent_core::cluster::{Cause, ClusterState, Command, SwitchoverPhase, SyncRule};
 use agent_core::decide::cluster::CoordinatorMemory;
 use agent_core::decide::node::{self, Conf, LeaseView, NodeAction, NodeMemory, NodeView};
 use agent_core::ids::{Epoch, RequestId};
-use agent_core::lease::Watch;
+use agent_core::lease::GuardState;
 use agent_core::lease::{Holder, Voter};
 use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
@@ -33,32 +33,32 @@ impl World {
         // The commit index is durable before an entry is applied. Agents up to 0.3.0 saved it only with the next entry,
         // so the decisions for a stopped server must still tolerate an older state.
         let floor = self.nodes[node].applied_floor.min(last);
-        let lost = if self.nodes[node].server.run == Run::Down {
+        let lost = if self.nodes[node].server.run == RunState::Down {
             self.rng.index(6)
         } else if self.mutant == Some(Mutant::CommitIndexSavedLate) {
             self.rng.index(3)
         } else {
             0
         };
-        let back = floor.saturating_sub(lost);
+        let start_index = floor.saturating_sub(lost);
         let mutant = self.mutant;
         let it = &mut self.nodes[node];
-        it.life += 1;
+        it.incarnation += 1;
         it.agent_since = self.now;
         let mut voter = if mutant == Some(Mutant::NoQuarantine) {
-            Voter::started(it.disk.pledge, Duration::ZERO, reading)
+            Voter::on_start(it.disk.pledge, Duration::ZERO, reading)
         } else {
-            Voter::started(it.disk.pledge, it.disk.promise_limit, reading)
+            Voter::on_start(it.disk.pledge, it.disk.promise_limit, reading)
         };
         voter.allow_promises(it.disk.promise_limit);
-        let switchover_seen = switchover_seen(&self.raft.states[back]);
+        let switchover_status = switchover_status(&self.raft.states[start_index]);
         let coordinator = CoordinatorMemory {
             epoch_since: Some(now),
-            switchover_since: switchover_seen.is_some().then_some(now),
+            switchover_since: switchover_status.is_some().then_some(now),
             ..CoordinatorMemory::default()
         };
         it.agent = Some(Agent {
-            applied: back,
+            applied: start_index,
             voter,
             holder: None,
             old_deadline: None,
@@ -69,62 +69,62 @@ impl World {
             memory: NodeMemory {
                 lineage: it.disk.lineage,
                 broken: it.disk.broken,
-                start: it.life,
+                start: it.incarnation,
                 restored: it.disk.restore.as_ref().map(|mark| mark.data.clone()),
                 ..NodeMemory::default()
             },
             conf: None,
             reports: ClusterView::default(),
             coordinator,
-            switchover_seen,
+            switchover_seen: switchover_status,
             job: None,
-            strayed_on: 0,
+            diverged_timeline: 0,
             opening: None,
             marking: None,
             checkpointing: false,
             proposals: Vec::new(),
             releasing: false,
-            look_pending: false,
+            node_loop_pending: false,
             coordinate_pending: false,
             explain: Vec::new(),
             coordinator_reasons: Vec::new(),
-            answers: Vec::new(),
+            renewal_replies: Vec::new(),
             tasks: Tasks::default(),
         });
-        self.note(|| format!("n{} agent starts at entry {back}", node + 1));
-        self.check_readable(node, back);
+        self.trace(|| format!("n{} agent starts at entry {start_index}", node + 1));
+        self.check_readable(node, start_index);
         self.follow_epoch(node);
         self.tick(node);
-        let delay = self.rng.below(REPORT);
+        let delay = self.rng.below(REPORT_INTERVAL);
         self.agent_after(node, delay, Timer::Report);
     }
 
     pub fn stop_agent(&mut self, node: usize) {
         let it = &mut self.nodes[node];
         let Some(agent) = it.agent.take() else { return };
-        if agent.job.as_ref().is_some_and(Job::copies) {
-            self.tally.count("a copy was interrupted");
+        if agent.job.as_ref().is_some_and(Job::is_copy) {
+            self.coverage.count("a copy was interrupted");
         }
         it.applied_floor = agent.applied;
         // A guard that was stopped with its machine acts only now. A server that the agent had not killed yet keeps
         // running until then.
-        let over = it.unguarded || it.guard.is_none() || it.suspended;
-        it.unguarded = it.server.writable() && over;
-        it.resumed = it.suspended.then_some(self.now).or(it.resumed);
+        let unprotected = it.unguarded || it.guard.is_none() || it.host_frozen;
+        it.unguarded = it.server.writable() && unprotected;
+        it.resumed = it.host_frozen.then_some(self.now).or(it.resumed);
         it.frozen = false;
-        it.suspended = false;
-        let kept = std::mem::take(&mut it.kept);
-        self.guard_looks(node);
-        for event in kept {
+        it.host_frozen = false;
+        let deferred = std::mem::take(&mut it.deferred_events);
+        self.poll_guard(node);
+        for event in deferred {
             self.after(0, event);
         }
-        self.note(|| format!("n{} agent dead", node + 1));
+        self.trace(|| format!("n{} agent dead", node + 1));
     }
 
     pub fn tick(&mut self, node: usize) {
         let delay = TICK + self.rng.below(20 * MS);
         self.agent_after(node, delay, Timer::Tick);
-        self.look_soon(node);
+        self.wake_node_loop(node);
     }
 
     pub fn apply_up_to(&mut self, node: usize, to: usize) {
@@ -149,13 +149,13 @@ impl World {
             let pause = Duration::from_millis(state.settings.failover_pause_ms);
             let lasted = agent.coordinator.epoch_since.map(|since| now.since(since));
             let short = before > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
-            let by_itself = state
+            let automatic = state
                 .history
                 .back()
                 .is_some_and(|last| last.cause == Cause::Failover);
             agent.coordinator = CoordinatorMemory {
                 epoch_since: Some(now),
-                short_epochs: match short && by_itself {
+                short_epochs: match short && automatic {
                     true => agent.coordinator.short_epochs + 1,
                     false => 0,
                 },
@@ -165,18 +165,18 @@ impl World {
         if state.sync_rule() != rule_before.as_ref() && agent.memory.sync_mark.is_some() {
             agent.memory.sync_mark = None;
         }
-        let seen = switchover_seen(&state);
+        let seen = switchover_status(&state);
         if agent.switchover_seen != seen {
             agent.coordinator.switchover_since = seen.is_some().then_some(now);
             agent.switchover_seen = seen;
         }
         self.follow_epoch(node);
-        self.look_soon(node);
+        self.wake_node_loop(node);
     }
 
     /// Runs one iteration of the node loop: observes, decides and executes.
-    pub fn look(&mut self, node: usize) {
-        self.agent(node).look_pending = false;
+    pub fn run_node_loop(&mut self, node: usize) {
+        self.agent(node).node_loop_pending = false;
         self.run_tasks(node);
         if self.nodes[node].kind == agent_core::cluster::MemberKind::Witness {
             return;
@@ -186,13 +186,13 @@ impl World {
         }
         let state = self.state(node);
         let pg = self.observe(node);
-        self.keep_memory(node, &state, &pg);
+        self.update_memory(node, &state, &pg);
         let reading = self.reading(node);
         let now = self.nodes[node].clock.mono(self.now);
         let backup = self.newest_backup();
         let mutant = self.mutant;
         let without_lease = mutant == Some(Mutant::PromoteWithoutLease);
-        let armed = self.nodes[node].guard.as_ref().and_then(Watch::armed);
+        let armed = self.nodes[node].guard.as_ref().and_then(GuardState::armed);
         let agent = self.agent(node);
         let lease = LeaseView {
             inherited: armed.is_some_and(|(epoch, _)| epoch == state.epoch),
@@ -201,7 +201,7 @@ impl World {
             } else {
                 agent.holder.as_ref().map_or(Epoch(0), Holder::epoch)
             },
-            valid: without_lease || agent.holder.as_ref().is_some_and(|holder| holder.valid(reading)),
+            valid: without_lease || agent.holder.as_ref().is_some_and(|holder| holder.is_valid(reading)),
             fenced: agent.fenced,
             unguarded: None,
             suspended: agent
@@ -234,20 +234,20 @@ impl World {
             backup: Some(backup),
         };
         match mutant {
-            Some(Mutant::WhateverIsThereIsPromoted) if state.holder == Some(id(node)) => {
+            Some(Mutant::PromotesReplacedData) if state.holder == Some(id(node)) => {
                 let granted = state.sync_rule().and_then(|rule| rule.data.get(&id(node)));
                 view.pg.data = granted.copied().or(view.pg.data);
             }
             // Posing as an unrecovered copy hides the divergence from the decision.
-            Some(Mutant::StrayedDataCount) => view.pg.unrecovered = true,
-            Some(Mutant::StrayedByAnOldState) if view.pg.server == Server::Down => {
+            Some(Mutant::DivergedDataCounts) => view.pg.unrecovered = true,
+            Some(Mutant::DivergedByStaleState) if view.pg.server == Server::Down => {
                 view.pledge = view.pledge.min(state.epoch);
             }
             _ => {}
         }
         let shuts_down = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
         let decision = match mutant.is_none() && agent.job.as_ref().is_some_and(shuts_down) {
-            true => node::decide_at_work(&view, "shutdown"),
+            true => node::decide_while_busy(&view, "shutdown"),
             false => node::decide(&view),
         };
         let NodeView { conf, memory, .. } = view;
@@ -263,14 +263,14 @@ impl World {
         let agent = self.agent(node);
         if agent.explain != decision.reasons || !decision.actions.is_empty() {
             agent.explain = decision.reasons;
-            self.note(|| format!("n{} {} {:?}", node + 1, decision.rule, decision.actions));
+            self.trace(|| format!("n{} {} {:?}", node + 1, decision.rule, decision.actions));
         }
         for action in decision.actions {
             self.perform(node, action);
         }
     }
 
-    fn keep_memory(&mut self, node: usize, state: &ClusterState, pg: &PgObservation) {
+    fn update_memory(&mut self, node: usize, state: &ClusterState, pg: &PgObservation) {
         let now = self.nodes[node].clock.mono(self.now);
         let reading = self.reading(node);
         let me = id(node);
@@ -278,7 +278,7 @@ impl World {
         let valid = agent
             .holder
             .as_ref()
-            .is_some_and(|holder| holder.valid(reading) && holder.epoch() == state.epoch);
+            .is_some_and(|holder| holder.is_valid(reading) && holder.epoch() == state.epoch);
         let deadline = agent.holder.as_ref().and_then(|holder| holder.deadline());
         let lease_left = deadline
             .map(|deadline| reading.until_any(deadline))
@@ -320,22 +320,22 @@ impl World {
                 if self.mutant == Some(Mutant::FencedOnceIsEnough) && self.agent(node).fenced >= epoch => {}
             NodeAction::Fence { epoch, why } => self.fence(node, epoch, &why),
             NodeAction::MarkStrayed { .. } => {
-                let known = !self.nodes[node].old && self.mutant != Some(Mutant::StrayedDataCount);
+                let known = !self.nodes[node].runs_old_version && self.mutant != Some(Mutant::DivergedDataCounts);
                 if let Some(data) = self.nodes[node].server.data.as_mut().filter(|_| known) {
-                    data.strayed = true;
-                    let newest = data.newest;
+                    data.diverged = true;
+                    let newest = data.newest_timeline;
                     let agent = self.agent(node);
-                    agent.strayed_on = agent.strayed_on.max(newest);
-                    self.tally.count("a data directory was marked as strayed");
+                    agent.diverged_timeline = agent.diverged_timeline.max(newest);
+                    self.coverage.count("a data directory was marked as strayed");
                 }
-                self.look_soon(node);
+                self.wake_node_loop(node);
             }
             NodeAction::Propose(command) => {
                 if self.mutant == Some(Mutant::RulePublishedAfterApply)
                     && let Command::SyncBegin { rule, .. } = &command
                 {
                     let state = self.state(node);
-                    let mut conf = self.conf_alone(node);
+                    let mut conf = self.conf_without_upstream(node);
                     conf.synchronous_standby_names = state.synchronous_standby_names(rule);
                     self.reload_server(node, &conf);
                 }
@@ -345,26 +345,26 @@ impl World {
             NodeAction::MarkSync { rule, from_zero } => {
                 if self.agent(node).marking.as_ref() != Some(&rule) {
                     self.agent(node).marking = Some(rule.clone());
-                    let life = self.nodes[node].server.life;
+                    let life = self.nodes[node].server.incarnation;
                     self.agent_after(
                         node,
                         100,
-                        Timer::Mark {
+                        Timer::SyncMarker {
                             rule,
                             from_zero,
-                            life,
+                            incarnation: life,
                         },
                     );
                 }
             }
-            NodeAction::Checkpoint { request } if self.plan.tasks && !self.nodes[node].old => {
+            NodeAction::Checkpoint { request } if self.plan.tasks && !self.nodes[node].runs_old_version => {
                 self.prepare_switchover(node, &request);
             }
             NodeAction::Checkpoint { request } => {
                 if !self.agent(node).checkpointing {
                     self.agent(node).checkpointing = true;
-                    let delay = self.takes(10 * MS, 500 * MS);
-                    self.agent_after(node, delay, Timer::CheckpointMade { request });
+                    let delay = self.draw_duration(10 * MS, 500 * MS);
+                    self.agent_after(node, delay, Timer::CheckpointDone { request });
                 }
             }
             // The log decides whether a database already exists, because this node's state may be outdated.
@@ -380,27 +380,27 @@ impl World {
     }
 
     fn may_attach(&mut self, node: usize, conf: &Conf) -> bool {
-        conf.upstream.is_none() || !self.has_pledged_to_stay_cut(node)
+        conf.upstream.is_none() || !self.pledge_forbids_upstream(node)
     }
 
-    pub fn has_pledged_to_stay_cut(&mut self, node: usize) -> bool {
+    pub fn pledge_forbids_upstream(&mut self, node: usize) -> bool {
         let state = self.state(node);
-        self.agent(node).voter.pledge() > state.epoch && !state.follows_another_site()
+        self.agent(node).voter.pledge() > state.epoch && !state.is_standby_cluster()
     }
 
     fn perform_start(&mut self, node: usize, conf: Conf) {
         if self.may_attach(node, &conf) {
             self.start_server(node, &conf);
             self.agent(node).conf = Some(conf);
-            if let Some(order) = self
+            if let Some(restart) = self
                 .state(node)
                 .restart
                 .as_ref()
-                .filter(|order| order.turn == Some(id(node)))
+                .filter(|restart| restart.turn == Some(id(node)))
             {
-                let order = order.request.clone();
-                self.tally.count("a server was restarted in its turn");
-                self.agent(node).memory.restarted_for = Some(order);
+                let restart = restart.request.clone();
+                self.coverage.count("a server was restarted in its turn");
+                self.agent(node).memory.restarted_for = Some(restart);
             }
         }
     }
@@ -421,25 +421,25 @@ impl World {
             return;
         }
         self.agent(node).opening = Some(epoch);
-        let place = self.commit(node, 100, Who::Row(epoch));
-        match place {
+        let point = self.commit(node, 100, CommitOrigin::FirstOfEpoch(epoch));
+        match point {
             None => self.agent(node).opening = None,
-            Some(place) if self.mutant == Some(Mutant::GateBeforeFirstRow) => {
-                self.row_acknowledged(node, epoch, place);
+            Some(point) if self.mutant == Some(Mutant::GateBeforeFirstCommit) => {
+                self.on_first_commit_acknowledged(node, epoch, point);
             }
             Some(_) => {}
         }
     }
 
-    pub fn first_row_acknowledged(&mut self, node: usize, epoch: Epoch, place: Place) {
-        self.agent_after(node, 200, Timer::RowAcknowledged { epoch, place });
+    pub fn schedule_first_commit_ack(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
+        self.agent_after(node, 200, Timer::FirstCommitAcknowledged { epoch, place: point });
     }
 
-    pub fn row_acknowledged(&mut self, node: usize, epoch: Epoch, place: Place) {
+    pub fn on_first_commit_acknowledged(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
         if self.agent(node).opening != Some(epoch) {
             return;
         }
-        let position = self.wal.position(place);
+        let position = self.wal.position(point);
         let command = Command::OpenGate {
             epoch,
             timeline: position.timeline,
@@ -451,13 +451,13 @@ impl World {
 
     /// Writes the WAL marker once a new connection sees the rule. After a change from `k = 0`, also waits until commits
     /// are synchronous.
-    pub fn mark(&mut self, node: usize, rule: SyncRule, from_zero: bool, life: u64) {
+    pub fn write_sync_marker(&mut self, node: usize, rule: SyncRule, from_zero: bool, life: u64) {
         if self.agent(node).marking.as_ref() != Some(&rule) {
             return;
         }
         let state = self.state(node);
         let server = &self.nodes[node].server;
-        if server.life != life || !server.writable() || state.sync_rule() != Some(&rule) {
+        if server.incarnation != life || !server.writable() || state.sync_rule() != Some(&rule) {
             self.agent(node).marking = None;
             return;
         }
@@ -465,16 +465,16 @@ impl World {
         if self.mutant == Some(Mutant::NameWithoutEpoch) {
             wanted.clone_from(&server.names.text);
         }
-        let told = server.names.text == wanted && (!from_zero || server.commits_wait == (rule.k > 0));
-        let mutant = self.mutant == Some(Mutant::WalkEndsWithoutMark);
-        if !told && !mutant {
+        let rule_active = server.names.text == wanted && (!from_zero || server.commits_wait == (rule.k > 0));
+        let mutant = self.mutant == Some(Mutant::SyncDoneWithoutMarker);
+        if !rule_active && !mutant {
             self.agent_after(
                 node,
                 10 * MS,
-                Timer::Mark {
+                Timer::SyncMarker {
                     rule,
                     from_zero,
-                    life,
+                    incarnation: life,
                 },
             );
             return;
@@ -482,13 +482,13 @@ impl World {
         let lsn = if mutant {
             Some(0)
         } else {
-            self.commit(node, 100, Who::Client).map(|place| place.lsn)
+            self.commit(node, 100, CommitOrigin::Client).map(|point| point.lsn)
         };
         let agent = self.agent(node);
         agent.marking = None;
         if let Some(lsn) = lsn {
             agent.memory.sync_mark = Some((rule, Lsn(lsn)));
-            self.look_soon(node);
+            self.wake_node_loop(node);
         }
     }
 
@@ -531,12 +531,12 @@ impl World {
         {
             self.begin_job(node, NodeAction::CreateDatabase);
         }
-        self.look_soon(node);
+        self.wake_node_loop(node);
     }
 }
 
 /// Returns the switchover in progress, and whether its old primary is stopping.
-fn switchover_seen(state: &ClusterState) -> Option<(RequestId, bool)> {
+fn switchover_status(state: &ClusterState) -> Option<(RequestId, bool)> {
     let running = state.switchover.as_ref()?;
     Some((
         running.request.clone(),

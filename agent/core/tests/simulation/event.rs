@@ -1,10 +1,10 @@
 //! Simulation events (messages, timers and server steps) and their queue.
 
 use crate::clock::Time;
-use crate::faults::Trouble;
+use crate::faults::FaultEvent;
 use crate::postgres::Step;
 use crate::raft::RaftEvent;
-use crate::wal::Place;
+use crate::wal::WalPoint;
 use agent_core::cluster::{Command, Release, SyncRule};
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::lease::RenewAnswer;
@@ -61,8 +61,8 @@ pub enum Msg {
 
 /// A release request that a node is processing.
 #[derive(Debug, Clone)]
-pub struct Releasing {
-    pub asker: usize,
+pub struct ReleaseRequest {
+    pub requester: usize,
     pub epoch: Epoch,
     pub receipt: Option<FenceReceipt>,
     pub wait_for: Option<Lsn>,
@@ -73,7 +73,7 @@ pub struct Releasing {
 #[derive(Debug, Clone)]
 pub enum Timer {
     Tick,
-    Look,
+    NodeLoop,
     Coordinate,
     Report,
     Tasks,
@@ -87,22 +87,22 @@ pub enum Timer {
     JobDone {
         token: u64,
     },
-    Release(Releasing),
-    PledgeSafe(Releasing),
-    Cut(Releasing),
+    Release(ReleaseRequest),
+    PledgeDurable(ReleaseRequest),
+    UpstreamDisconnected(ReleaseRequest),
     ProposalLost {
         ticket: u64,
     },
-    Mark {
+    SyncMarker {
         rule: SyncRule,
         from_zero: bool,
-        life: u64,
+        incarnation: u64,
     },
-    RowAcknowledged {
+    FirstCommitAcknowledged {
         epoch: Epoch,
-        place: Place,
+        place: WalPoint,
     },
-    CheckpointMade {
+    CheckpointDone {
         request: RequestId,
     },
 }
@@ -116,18 +116,18 @@ pub enum Event {
     },
     Agent {
         node: usize,
-        life: u64,
+        incarnation: u64,
         timer: Timer,
     },
     Server {
         node: usize,
-        life: u64,
+        incarnation: u64,
         step: Step,
     },
     Wal {
         to: usize,
         conn: u64,
-        place: Place,
+        place: WalPoint,
     },
     Flushed {
         to: usize,
@@ -140,7 +140,7 @@ pub enum Event {
         node: usize,
     },
     /// A guard has killed the server.
-    Guarded {
+    GuardKill {
         node: usize,
         epoch: Epoch,
     },
@@ -150,8 +150,8 @@ pub enum Event {
         node: usize,
     },
     Client,
-    Trouble(Trouble),
-    Converged,
+    Fault(FaultEvent),
+    CheckConvergence,
     Scenario,
     /// Returns from `run_events`, so that a test can act.
     Yield,
@@ -165,23 +165,23 @@ pub struct Queue {
     heap: BinaryHeap<Reverse<(Time, u64, usize)>>,
     events: Vec<Option<Event>>,
     free: Vec<usize>,
-    made: u64,
+    sequence: u64,
 }
 
 impl Queue {
     pub fn push(&mut self, at: Time, event: Event) {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() - 1
         });
-        self.events[place] = Some(event);
-        self.made += 1;
-        self.heap.push(Reverse((at, self.made, place)));
+        self.events[slot] = Some(event);
+        self.sequence += 1;
+        self.heap.push(Reverse((at, self.sequence, slot)));
     }
 
     pub fn pop(&mut self) -> Option<(Time, Event)> {
-        let Reverse((at, _, place)) = self.heap.pop()?;
-        self.free.push(place);
-        self.events[place].take().map(|event| (at, event))
+        let Reverse((at, _, slot)) = self.heap.pop()?;
+        self.free.push(slot);
+        self.events[slot].take().map(|event| (at, event))
     }
 }

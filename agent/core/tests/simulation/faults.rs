@@ -2,10 +2,10 @@
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
-use crate::exam::Exam;
-use crate::network::Datagrams;
+use crate::final_check::FinalCheck;
+use crate::network::DatagramPolicy;
 use crate::plan::Fault;
-use crate::postgres::Who;
+use crate::postgres::CommitOrigin;
 use crate::raft::{id, index};
 use crate::world::World;
 use agent_core::cluster::{Command, SyncMode};
@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 /// A scheduled fault or recovery step.
 #[derive(Debug, Clone)]
-pub enum Trouble {
+pub enum FaultEvent {
     Next,
     /// A fault injected at a critical moment, in addition to the regular ones.
     Extra,
@@ -45,26 +45,26 @@ pub enum Trouble {
     PoweredOn {
         node: usize,
     },
-    ExamEnds,
+    FinalCheckEnds,
     /// An operator runs `pg_promote()`.
-    PromoteByHand {
+    PromoteManually {
         node: usize,
     },
     /// The lease holder of a new epoch crashes. With `others`, all other data nodes lose their disks.
-    Doom {
+    CrashNewHolder {
         node: usize,
         others: bool,
     },
     /// A machine loses power.
-    Die {
+    PowerLoss {
         node: usize,
-        back_in: Time,
+        downtime: Time,
     },
     Upgrade {
         node: usize,
     },
     /// An upgraded agent is downgraded to the previous version.
-    GoBack {
+    Downgrade {
         node: usize,
     },
 }
@@ -75,7 +75,7 @@ impl World {
         self.check_leases();
         self.write_at_source_cluster();
         if self.scenario.is_none() && self.rng.chance(10) {
-            self.keep_a_copy();
+            self.save_copy();
         }
         for node in 0..self.nodes.len() {
             let server = &self.nodes[node].server;
@@ -88,51 +88,51 @@ impl World {
                 } else {
                     50
                 };
-                self.commit(node, size, Who::Client);
+                self.commit(node, size, CommitOrigin::Client);
             }
         }
     }
 
-    pub fn on_trouble(&mut self, trouble: Trouble) {
+    pub fn on_fault_event(&mut self, event: FaultEvent) {
         // Recovery events of earlier faults must not undo the final check's fault.
-        let goes_on = matches!(
-            trouble,
-            Trouble::ExamEnds | Trouble::TurnedOff { .. } | Trouble::PoweredOn { .. }
+        let allowed = matches!(
+            event,
+            FaultEvent::FinalCheckEnds | FaultEvent::TurnedOff { .. } | FaultEvent::PoweredOn { .. }
         );
-        if matches!(self.exam, Exam::Running { .. }) && !goes_on {
+        if matches!(self.final_check, FinalCheck::Running { .. }) && !allowed {
             return;
         }
-        match trouble {
-            Trouble::HealAll => {
+        match event {
+            FaultEvent::HealAll => {
                 self.heal_all();
-                self.after(0, Event::Converged);
+                self.after(0, Event::CheckConvergence);
             }
-            Trouble::ExamEnds => self.end_exam(),
-            Trouble::TurnedOff { by, target, epoch } => self.turned_off(by, target, epoch),
-            Trouble::PoweredOn { node } if self.is_examined(node) => {}
-            Trouble::StartAgent { node } | Trouble::PoweredOn { node } => {
+            FaultEvent::FinalCheckEnds => self.end_final_check(),
+            FaultEvent::TurnedOff { by, target, epoch } => self.finish_turn_off(by, target, epoch),
+            FaultEvent::PoweredOn { node } if self.is_failed_by_final_check(node) => {}
+            FaultEvent::StartAgent { node } | FaultEvent::PoweredOn { node } => {
                 if self.nodes[node].agent.is_none() {
                     self.start_agent(node);
                 }
             }
-            Trouble::Restart { node } => {
+            FaultEvent::Restart { node } => {
                 if !self.healed {
                     let delay = self.rng.mostly_short(10, 100) * MS;
                     self.crash_agent(node, delay);
                 }
             }
-            Trouble::Thaw { node } => self.thaw(node),
-            Trouble::HealNet => self.net.heal(),
-            Trouble::Resume => {
-                let request = self.request();
-                self.operator(Command::Resume {
+            FaultEvent::Thaw { node } => self.thaw(node),
+            FaultEvent::HealNet => self.net.heal(),
+            FaultEvent::Resume => {
+                let request = self.next_request_id();
+                self.submit_as_operator(Command::Resume {
                     request,
                     at: WallTime(0),
                 });
             }
-            Trouble::MaintenanceOff { node } => {
-                let request = self.request();
-                self.operator(Command::Maintenance {
+            FaultEvent::MaintenanceOff { node } => {
+                let request = self.next_request_id();
+                self.submit_as_operator(Command::Maintenance {
                     request,
                     node: id(node),
                     on: false,
@@ -140,33 +140,33 @@ impl World {
                     until: None,
                 });
             }
-            Trouble::Upgrade { node } => self.upgrade(node),
-            Trouble::Next
-            | Trouble::Extra
-            | Trouble::PromoteByHand { .. }
-            | Trouble::Doom { .. }
-            | Trouble::Die { .. }
-            | Trouble::GoBack { .. }
+            FaultEvent::Upgrade { node } => self.upgrade(node),
+            FaultEvent::Next
+            | FaultEvent::Extra
+            | FaultEvent::PromoteManually { .. }
+            | FaultEvent::CrashNewHolder { .. }
+            | FaultEvent::PowerLoss { .. }
+            | FaultEvent::Downgrade { .. }
                 if self.healed => {}
-            Trouble::PromoteByHand { node } => self.promote_by_hand(node),
-            Trouble::Doom { node, others } => self.doom(node, others),
-            Trouble::Die { node, back_in } => self.die(node, back_in),
-            Trouble::GoBack { node } => self.goes_back(node),
-            Trouble::Extra => {
+            FaultEvent::PromoteManually { node } => self.promote_manually(node),
+            FaultEvent::CrashNewHolder { node, others } => self.crash_new_holder(node, others),
+            FaultEvent::PowerLoss { node, downtime } => self.power_cycle(node, downtime),
+            FaultEvent::Downgrade { node } => self.downgrade(node),
+            FaultEvent::Extra => {
                 let fault = *self.rng.pick(&self.plan.faults.clone());
-                self.strike(fault);
+                self.inject(fault);
             }
-            Trouble::Next => {
-                let pause = self.rng.between(self.plan.pause / 4, self.plan.pause * 2);
-                self.after(pause, Event::Trouble(Trouble::Next));
+            FaultEvent::Next => {
+                let pause = self.rng.between(self.plan.fault_interval / 4, self.plan.fault_interval * 2);
+                self.after(pause, Event::Fault(FaultEvent::Next));
                 let fault = *self.rng.pick(&self.plan.faults.clone());
-                self.strike(fault);
+                self.inject(fault);
             }
         }
     }
 
     /// Picks a node to fail: the primary half of the time, otherwise a random node.
-    fn victim(&mut self) -> usize {
+    fn pick_victim(&mut self) -> usize {
         let holder = self.raft.newest().holder;
         match holder {
             Some(holder) if self.rng.chance(500) => index(holder),
@@ -174,36 +174,36 @@ impl World {
         }
     }
 
-    fn strike(&mut self, fault: Fault) {
-        let node = self.victim();
-        self.note(|| format!("--- {fault:?} n{}", node + 1));
-        let soon = self.rng.mostly_short(30, 4_000) * MS;
+    fn inject(&mut self, fault: Fault) {
+        let node = self.pick_victim();
+        self.trace(|| format!("--- {fault:?} n{}", node + 1));
+        let duration = self.rng.mostly_short(30, 4_000) * MS;
         match fault {
-            Fault::AgentCrash => self.crash_agent(node, soon),
-            Fault::AgentFreeze => self.freeze(node, false, soon),
-            Fault::NodeFreeze => self.freeze(node, true, soon),
+            Fault::AgentCrash => self.crash_agent(node, duration),
+            Fault::AgentFreeze => self.freeze(node, false, duration),
+            Fault::NodeFreeze => self.freeze(node, true, duration),
             Fault::ServerCrash => {
                 self.kill_server(node);
-                self.look_soon(node);
+                self.wake_node_loop(node);
             }
             Fault::NodeCrash => {
                 self.kill_server(node);
-                self.guard_starts_anew(node);
-                self.crash_agent(node, soon);
+                self.reset_guard(node);
+                self.crash_agent(node, duration);
             }
             Fault::CrashAll => {
                 for node in 0..self.nodes.len() {
                     self.kill_server(node);
-                    self.guard_starts_anew(node);
+                    self.reset_guard(node);
                     let delay = self.rng.between(30, 3_000) * MS;
                     self.crash_agent(node, delay);
                 }
             }
-            Fault::Isolate | Fault::OneWay | Fault::CutLink | Fault::Split => self.cut(fault, node, soon),
+            Fault::Isolate | Fault::OneWay | Fault::CutLink | Fault::Split => self.cut(fault, node, duration),
             Fault::Lossy => {
                 self.net.loss = self.rng.between(50, 500);
-                self.net.longest = self.rng.between(100, 3_000) * MS;
-                self.after(soon, Event::Trouble(Trouble::HealNet));
+                self.net.max_delay = self.rng.between(100, 3_000) * MS;
+                self.after(duration, Event::Fault(FaultEvent::HealNet));
             }
             Fault::Slew => {
                 let ppm = *self.rng.pick(&[-83_000, -20_000, 0, 20_000, 83_000]);
@@ -214,16 +214,16 @@ impl World {
                 }
             }
             Fault::LeaderChange => self.elect(),
-            Fault::SlowDisk => self.nodes[node].slow_until = self.now + soon,
-            Fault::ApplyLag => self.nodes[node].lag_until = self.now + soon,
+            Fault::SlowDisk => self.nodes[node].slow_until = self.now + duration,
+            Fault::ApplyLag => self.nodes[node].lag_until = self.now + duration,
             Fault::ServerHang => {
                 // Short hangs are tolerated. Long ones are extended beyond every timeout.
-                let soon = if soon > 400 * MS { 4 * soon } else { soon };
+                let duration = if duration > 400 * MS { 4 * duration } else { duration };
                 let server = &mut self.nodes[node].server;
                 if server.hung_until < self.now {
                     server.hung_since = self.now;
                 }
-                server.hung_until = self.now + soon;
+                server.hung_until = self.now + duration;
             }
             Fault::RestartOthers => {
                 let holder = self.raft.newest().holder.map(index);
@@ -234,43 +234,43 @@ impl World {
                     }
                 }
                 if let Some(holder) = holder.filter(|_| self.rng.chance(500)) {
-                    self.treat_datagrams(holder, soon);
+                    self.disturb_datagrams(holder, duration);
                 }
             }
-            Fault::Disk => self.lose_a_disk(node),
-            Fault::ByHand => self.somebody_promotes(soon),
-            Fault::Doomed => self.doomed = Some(self.rng.chance(400)),
-            Fault::Silence => self.falls_dead(),
-            Fault::Unending => {
+            Fault::DiskLoss => self.lose_disk(node),
+            Fault::ManualPromotion => self.schedule_manual_promotion(duration),
+            Fault::NewHolderCrash => self.pending_holder_crash = Some(self.rng.chance(400)),
+            Fault::PrimaryHostDown => self.kill_primary_host(),
+            Fault::Unkillable => {
                 if let Some(holder) = self.raft.newest().holder.map(index) {
-                    self.nodes[holder].unending_until = self.now + 200 * MS + soon;
+                    self.nodes[holder].unkillable_until = self.now + 200 * MS + duration;
                 }
                 let fault = *self
                     .rng
-                    .pick(&[Fault::FailoverOrder, Fault::Switchover, Fault::ServerHang]);
-                self.strike(fault);
+                    .pick(&[Fault::ManualFailover, Fault::Switchover, Fault::ServerHang]);
+                self.inject(fault);
             }
             // Agents propose these commands only if the feature level allows them.
             Fault::Retag | Fault::RotatePasswords | Fault::Rollout if self.raft.newest().level < 2 => {}
             Fault::Retag => self.retag(),
             Fault::RotatePasswords => {
-                let command = self.rotation();
-                self.operator(command);
+                let command = self.rotation_command();
+                self.submit_as_operator(command);
             }
             Fault::Rollout => {
                 let command = self.new_rollout();
-                self.operator(command);
+                self.submit_as_operator(command);
             }
             Fault::BulkLoad => {
-                self.commit(node, 20 << 20, Who::Client);
+                self.commit(node, 20 << 20, CommitOrigin::Client);
             }
-            Fault::Moved => self.moves(node),
-            Fault::Starved => self.nodes[node].starved_until = self.now + soon,
-            Fault::Misroute => self.misrouted_until = self.now + soon,
-            Fault::Datagrams => self.treat_datagrams(node, soon),
+            Fault::AddressChange => self.change_address(node),
+            Fault::WalStarvation => self.nodes[node].starved_until = self.now + duration,
+            Fault::Misroute => self.misrouted_until = self.now + duration,
+            Fault::Datagrams => self.disturb_datagrams(node, duration),
             Fault::Voters => {
                 if self.rng.chance(500) {
-                    self.nodes[node].lag_until = self.now + soon;
+                    self.nodes[node].lag_until = self.now + duration;
                 }
                 let all: Vec<usize> = (0..self.nodes.len()).collect();
                 let mut voters: BTreeSet<NodeId> = BTreeSet::new();
@@ -281,18 +281,18 @@ impl World {
             }
             Fault::Switchover
             | Fault::RollingRestart
-            | Fault::FailoverOrder
+            | Fault::ManualFailover
             | Fault::Pause
             | Fault::Maintenance
             | Fault::Settings => {
-                self.order(fault, soon);
+                self.issue_operator_command(fault, duration);
             }
         }
     }
 
-    pub fn crash_agent(&mut self, node: usize, back_in: Time) {
+    pub fn crash_agent(&mut self, node: usize, downtime: Time) {
         self.stop_agent(node);
-        self.after(back_in, Event::Trouble(Trouble::StartAgent { node }));
+        self.after(downtime, Event::Fault(FaultEvent::StartAgent { node }));
     }
 
     fn freeze(&mut self, node: usize, server_too: bool, until: Time) {
@@ -301,11 +301,11 @@ impl World {
             return;
         }
         it.frozen = true;
-        it.suspended = server_too;
+        it.host_frozen = server_too;
         // A guard stops with its machine, but not with its agent. A stopped guard leaves the server unprotected until
         // it resumes.
         it.unguarded = it.server.writable() && (it.unguarded || it.guard.is_none() || server_too);
-        self.after(until, Event::Trouble(Trouble::Thaw { node }));
+        self.after(until, Event::Fault(FaultEvent::Thaw { node }));
     }
 
     pub fn thaw(&mut self, node: usize) {
@@ -314,27 +314,27 @@ impl World {
         if !it.frozen {
             return;
         }
-        it.resumed = it.suspended.then_some(self.now).or(it.resumed);
+        it.resumed = it.host_frozen.then_some(self.now).or(it.resumed);
         it.frozen = false;
-        it.suspended = false;
+        it.host_frozen = false;
         it.agent_since = self.now;
         if it
             .agent
             .as_ref()
-            .is_some_and(|a| a.holder.as_ref().is_some_and(|h| h.valid(reading)))
+            .is_some_and(|a| a.holder.as_ref().is_some_and(|h| h.is_valid(reading)))
         {
             it.unguarded = false;
         }
-        let kept = std::mem::take(&mut it.kept);
-        self.guard_looks(node);
-        self.note(|| format!("n{} goes on", node + 1));
-        for event in kept {
+        let deferred = std::mem::take(&mut it.deferred_events);
+        self.poll_guard(node);
+        self.trace(|| format!("n{} goes on", node + 1));
+        for event in deferred {
             self.after(1, event);
         }
     }
 
     /// Powers off the primary's machine for a long time, sometimes after letting its standbys fall behind.
-    fn falls_dead(&mut self) {
+    fn kill_primary_host(&mut self) {
         let state = self.raft.newest().clone();
         let Some(holder) = state.holder.map(index) else {
             return;
@@ -347,34 +347,34 @@ impl World {
             }
         }
         if state.settings.sync_mode == SyncMode::Async {
-            self.tally.count("an asynchronous primary died without a word");
+            self.coverage.count("an asynchronous primary died without a word");
         }
-        let back_in = self.rng.between(3_000, 12_000) * MS;
-        let die = Trouble::Die {
+        let downtime = self.rng.between(3_000, 12_000) * MS;
+        let die = FaultEvent::PowerLoss {
             node: holder,
-            back_in,
+            downtime,
         };
-        self.after(delay, Event::Trouble(die));
+        self.after(delay, Event::Fault(die));
     }
 
     /// Drops or delays the node's renewals and their replies. Other traffic is unaffected.
-    fn treat_datagrams(&mut self, node: usize, soon: Time) {
-        let mut how = || match self.rng.below(4) {
-            0 => Datagrams::Pass,
-            1 | 2 => Datagrams::Drop,
-            _ => Datagrams::Delay(self.rng.between(20, 700) * MS),
+    fn disturb_datagrams(&mut self, node: usize, duration: Time) {
+        let mut pick_policy = || match self.rng.below(4) {
+            0 => DatagramPolicy::Pass,
+            1 | 2 => DatagramPolicy::Drop,
+            _ => DatagramPolicy::Delay(self.rng.between(20, 700) * MS),
         };
-        let (out, back) = (how(), how());
+        let (out, back) = (pick_policy(), pick_policy());
         for other in 0..self.nodes.len() {
-            self.net.treat_datagrams(node, other, out);
-            self.net.treat_datagrams(other, node, back);
+            self.net.set_datagram_policy(node, other, out);
+            self.net.set_datagram_policy(other, node, back);
         }
         if self.rng.chance(500) {
-            self.after(soon, Event::Trouble(Trouble::HealNet));
+            self.after(duration, Event::Fault(FaultEvent::HealNet));
         }
     }
 
-    fn cut(&mut self, fault: Fault, node: usize, soon: Time) {
+    fn cut(&mut self, fault: Fault, node: usize, duration: Time) {
         let count = self.nodes.len();
         match fault {
             Fault::Isolate => {
@@ -401,16 +401,16 @@ impl World {
                 }
             }
             _ => {
-                let side: Vec<bool> = (0..count).map(|_| self.rng.chance(500)).collect();
+                let partition: Vec<bool> = (0..count).map(|_| self.rng.chance(500)).collect();
                 for a in 0..count {
                     for b in 0..count {
-                        if side[a] != side[b] {
+                        if partition[a] != partition[b] {
                             self.net.cut(a, b);
                         }
                     }
                 }
             }
         }
-        self.after(soon, Event::Trouble(Trouble::HealNet));
+        self.after(duration, Event::Fault(FaultEvent::HealNet));
     }
 }

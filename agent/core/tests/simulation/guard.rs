@@ -5,7 +5,7 @@ use crate::event::Event;
 use crate::mutants::Mutant;
 use crate::world::World;
 use agent_core::ids::Epoch;
-use agent_core::lease::{Holder, Watch};
+use agent_core::lease::{Holder, GuardState};
 
 /// The guard rechecks after at most this time, because a clock may have sped up.
 const LONGEST_WAIT: u64 = 50 * MS;
@@ -31,7 +31,7 @@ impl World {
             if thaws {
                 self.continue_server(node);
             }
-            self.guard_looks(node);
+            self.poll_guard(node);
             return;
         }
         // The guard has killed this epoch's server, or is about to.
@@ -46,22 +46,22 @@ impl World {
     }
 
     /// Freezes or kills the server if the deadline has passed. Otherwise schedules the next check.
-    pub fn guard_looks(&mut self, node: usize) {
+    pub fn poll_guard(&mut self, node: usize) {
         let reading = self.reading(node);
         let it = &self.nodes[node];
         // The guard of a frozen machine runs again when the machine resumes.
-        let Some(guard) = it.guard.filter(|_| !it.suspended) else {
+        let Some(guard) = it.guard.filter(|_| !it.host_frozen) else {
             return;
         };
         let Some((_, until)) = guard.armed() else { return };
-        match guard.due(reading) {
+        match guard.kill_due(reading) {
             None if guard.must_freeze(reading) => self.freeze_soon(node),
             None if guard.is_frozen() => self.after(LONGEST_WAIT, Event::Guard { node }),
             Some(_) if self.mutant == Some(Mutant::GuardSleeps) => {}
             Some(epoch) => {
                 let longest = self.plan.settings.timing.fence_ms * MS;
                 let delay = self.rng.below(longest);
-                self.after(delay, Event::Guarded { node, epoch });
+                self.after(delay, Event::GuardKill { node, epoch });
             }
             None => {
                 let delay = it.clock.until_any(self.now, until).min(LONGEST_WAIT);
@@ -71,27 +71,27 @@ impl World {
     }
 
     /// Resets the guard after a power loss, which has also stopped the server.
-    pub fn guard_starts_anew(&mut self, node: usize) {
+    pub fn reset_guard(&mut self, node: usize) {
         if let Some(guard) = &mut self.nodes[node].guard {
-            *guard = Watch::default();
+            *guard = GuardState::default();
         }
     }
 
-    pub fn guard_has_ended(&mut self, node: usize, epoch: Epoch) {
+    pub fn guard_kills_server(&mut self, node: usize, epoch: Epoch) {
         let Some(guard) = self.nodes[node].guard.as_mut() else {
             return;
         };
         if guard.armed().is_some_and(|(armed, _)| armed == epoch) {
-            self.note(|| format!("n{} guard ends the server of epoch {epoch}", node + 1));
-            if !self.end_server(node) {
-                self.after(10 * MS, Event::Guarded { node, epoch });
+            self.trace(|| format!("n{} guard ends the server of epoch {epoch}", node + 1));
+            if !self.try_kill_server(node) {
+                self.after(10 * MS, Event::GuardKill { node, epoch });
                 return;
             }
             if let Some(guard) = self.nodes[node].guard.as_mut() {
-                guard.ended(epoch);
+                guard.record_stop(epoch);
             }
             if self.nodes[node].agent.is_some() && !self.nodes[node].frozen {
-                self.look_soon(node);
+                self.wake_node_loop(node);
             }
         }
     }

@@ -4,13 +4,13 @@
 use crate::clock::MS;
 use crate::event::Timer;
 use crate::mutants::Mutant;
-use crate::postgres::{Data, Run, Step, Who};
+use crate::postgres::{Data, RunState, Step, CommitOrigin};
 use crate::raft::{id, index};
 use crate::tasks::SOURCE;
-use crate::wal::Place;
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::Replica;
-use agent_core::decide::node::{NodeAction, Rung};
+use agent_core::decide::node::{NodeAction, CopySource};
 use agent_core::ids::Epoch;
 use agent_core::pg::ControlState;
 use agent_core::view::Upstream;
@@ -22,13 +22,13 @@ pub struct Job {
     pub action: NodeAction,
     /// The server's incarnation when the job started. `source` has the node and server incarnation that the job copies
     /// from.
-    life: u64,
+    incarnation: u64,
     source: Option<(usize, u64)>,
 }
 
 impl Job {
     /// Returns whether the job creates a data directory by copy or restore.
-    pub fn copies(&self) -> bool {
+    pub fn is_copy(&self) -> bool {
         matches!(self.action, NodeAction::Copy { .. } | NodeAction::Restore { .. })
     }
 }
@@ -60,9 +60,9 @@ impl World {
                     self.agent(node).memory.broken = true;
                     self.nodes[node].disk.broken = true;
                 }
-                self.takes(100 * MS, self.plan.longest_copy)
+                self.draw_duration(100 * MS, self.plan.longest_copy)
             }
-            NodeAction::Restore { .. } => self.takes(100 * MS, self.plan.longest_copy),
+            NodeAction::Restore { .. } => self.draw_duration(100 * MS, self.plan.longest_copy),
             NodeAction::SetDataAside { source: from, .. } => {
                 source = Some(self.server_at(from));
                 self.rng.between(1, 10) * MS
@@ -71,7 +71,7 @@ impl World {
                 id, round, target, ..
             } => {
                 self.begin_restore(node, id, *round, target);
-                self.takes(100 * MS, self.plan.longest_copy)
+                self.draw_duration(100 * MS, self.plan.longest_copy)
             }
             // The agent waits for the replay before it asks for the promotion.
             NodeAction::Promote { .. } if !self.has_replayed_all(node) => return,
@@ -84,17 +84,17 @@ impl World {
                         .agent(node)
                         .holder
                         .as_ref()
-                        .is_some_and(|h| h.valid(reading) && h.epoch() == epoch);
+                        .is_some_and(|h| h.is_valid(reading) && h.epoch() == epoch);
                 if !holds {
                     return;
                 }
                 // PostgreSQL would choose a different timeline number.
-                let newest = self.nodes[node].server.data.map_or(0, |data| data.newest);
+                let newest = self.nodes[node].server.data.map_or(0, |data| data.newest_timeline);
                 if newest >= timeline.0 && self.mutant.is_none() {
                     self.fence(node, epoch, "the number of its timeline is in use");
                     return;
                 }
-                let delay = self.takes(15 * MS, 160 * MS);
+                let delay = self.draw_duration(15 * MS, 160 * MS);
                 self.server_after(node, delay, Step::Promoted { epoch, timeline });
                 let configured = self.reload_server(node, conf);
                 delay.max(configured) + 1
@@ -102,9 +102,9 @@ impl World {
             NodeAction::Shutdown { epoch } => {
                 let epoch = *epoch;
                 let server = &mut self.nodes[node].server;
-                server.run = Run::Stopping;
+                server.run = RunState::Stopping;
                 server.waiting.clear();
-                let delay = self.takes(15 * MS, 300 * MS);
+                let delay = self.draw_duration(15 * MS, 300 * MS);
                 self.server_after(node, delay, Step::Stopped { epoch });
                 delay + 1
             }
@@ -115,11 +115,11 @@ impl World {
         };
         self.tickets += 1;
         let token = self.tickets;
-        let life = self.nodes[node].server.life;
+        let incarnation = self.nodes[node].server.incarnation;
         self.agent(node).job = Some(Job {
             token,
             action,
-            life,
+            incarnation,
             source,
         });
         self.agent_after(node, delay, Timer::JobDone { token });
@@ -133,58 +133,58 @@ impl World {
             return;
         };
         let now = self.nodes[node].clock.mono(self.now);
-        let same_server = self.nodes[node].server.life == job.life;
+        let same_server = self.nodes[node].server.incarnation == job.incarnation;
         match job.action {
             NodeAction::CreateDatabase => {
                 let branch = self.wal.begin(1, None);
-                let id = self.new_data(node);
+                let id = self.allocate_data_id(node);
                 self.nodes[node].server.data = Some(Data {
                     id,
-                    place: Place {
+                    position: WalPoint {
                         branch,
                         lsn: START_LSN,
                     },
                     control_timeline: 1,
                     state: ControlState::ShutDown,
-                    newest: 1,
+                    newest_timeline: 1,
                     unrecovered: false,
-                    strayed: false,
+                    diverged: false,
                 });
             }
-            NodeAction::Copy { epoch, .. } => match self.source_of(node, job.source) {
+            NodeAction::Copy { epoch, .. } => match self.source_data(node, job.source) {
                 Some(data) if same_server && self.nodes[node].server.data.is_none() => {
-                    self.tally.count("a data directory was copied");
-                    let id = self.new_data(node);
+                    self.coverage.count("a data directory was copied");
+                    let id = self.allocate_data_id(node);
                     self.nodes[node].server.data = Some(Data {
                         id,
                         ..World::as_copied(data)
                     });
-                    self.on_the_line(node, epoch);
+                    self.record_lineage(node, epoch);
                 }
                 _ => {
-                    self.tally.count("a copy was interrupted");
+                    self.coverage.count("a copy was interrupted");
                     let memory = &mut self.agent(node).memory;
                     memory.job_failed_at = Some(now);
                     // If the failed source was the primary, it is still retried.
-                    memory.failed_rungs.insert(Rung::Standby);
+                    memory.failed_rungs.insert(CopySource::Standby);
                 }
             },
-            NodeAction::Rewind { epoch, .. } => match self.source_of(node, job.source) {
+            NodeAction::Rewind { epoch, .. } => match self.source_data(node, job.source) {
                 Some(data) if same_server => {
                     if let Some(before) = self.nodes[node].server.data {
                         let replica = Replica {
                             node: id(node),
                             data: Some(before.id),
                         };
-                        self.checks.rewound.push((replica, before.place));
+                        self.checks.rewound.push((replica, before.position));
                     }
-                    let id = self.new_data(node);
+                    let id = self.allocate_data_id(node);
                     self.nodes[node].server.data = Some(Data {
                         id,
                         state: ControlState::InArchiveRecovery,
                         ..data
                     });
-                    self.on_the_line(node, epoch);
+                    self.record_lineage(node, epoch);
                 }
                 _ => {
                     let agent = self.agent(node);
@@ -194,32 +194,32 @@ impl World {
             },
             NodeAction::Restore { backup, epoch } => match self.restored(&backup) {
                 Some(data) if same_server && self.nodes[node].server.data.is_none() => {
-                    self.tally.count("a backup was restored");
-                    let id = self.new_data(node);
+                    self.coverage.count("a backup was restored");
+                    let id = self.allocate_data_id(node);
                     self.nodes[node].server.data = Some(Data { id, ..data });
-                    self.on_the_line(node, epoch);
+                    self.record_lineage(node, epoch);
                 }
                 _ => {
-                    self.tally.count("a copy was interrupted");
+                    self.coverage.count("a copy was interrupted");
                     let memory = &mut self.agent(node).memory;
                     memory.job_failed_at = Some(now);
-                    memory.failed_rungs.insert(Rung::Repository);
+                    memory.failed_rungs.insert(CopySource::Repository);
                 }
             },
             NodeAction::RestoreInPlace { .. } => self.finish_restore(node),
-            NodeAction::PutBack { .. } => self.put_back(node),
+            NodeAction::PutBack { .. } => self.revert_restore(node),
             NodeAction::KeepRestored { .. } => self.keep_restored(node),
             NodeAction::SetDataAside { .. }
-                if self.reinit_is_due(node) && self.source_of(node, job.source).is_some() =>
+                if self.reinit_is_due(node) && self.source_data(node, job.source).is_some() =>
             {
                 self.reinitialize(node)
             }
             // Keep the data until a source to copy from is available.
             NodeAction::SetDataAside { .. }
-                if self.nodes[node].server.run == Run::Down && self.source_of(node, job.source).is_some() =>
+                if self.nodes[node].server.run == RunState::Down && self.source_data(node, job.source).is_some() =>
             {
                 self.nodes[node].server.data = None;
-                self.whole_again(node);
+                self.mark_data_intact(node);
             }
             NodeAction::Configure { conf, .. } if same_server => self.agent(node).conf = Some(conf),
             NodeAction::Promote { conf, .. } if same_server => {
@@ -237,36 +237,36 @@ impl World {
             _ => {}
         }
         self.report(node);
-        self.look_soon(node);
+        self.wake_node_loop(node);
     }
 
     pub fn shut_down(&mut self, node: usize, epoch: Epoch) {
         // WAL senders send all remaining WAL before they exit.
-        self.nodes[node].server.run = Run::Primary;
+        self.nodes[node].server.run = RunState::Primary;
         let waits = self.nodes[node].server.commits_wait;
         self.nodes[node].server.commits_wait = true;
-        let end = self.commit(node, 100, Who::Row(Epoch(0)));
+        let end = self.commit(node, 100, CommitOrigin::FirstOfEpoch(Epoch(0)));
         self.nodes[node].server.commits_wait = waits;
-        let ended = self.end_server(node);
+        let ended = self.try_kill_server(node);
         if !ended {
             // The server writes nothing more, even though some processes remain.
             self.nodes[node].server.serves_until = Some(self.reading(node));
-            self.falls_silent(node);
+            self.stop_responding_at_deadline(node);
         }
         if let Some(data) = &mut self.nodes[node].server.data {
             data.state = ControlState::ShutDown;
         }
         let clean_end = end.map(|place| self.wal.position(place));
-        let asked = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
+        let is_shutdown = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
         let agent = self.nodes[node]
             .agent
             .as_ref()
             .filter(|_| !self.nodes[node].frozen);
-        if !agent.is_some_and(|agent| agent.job.as_ref().is_some_and(asked)) {
+        if !agent.is_some_and(|agent| agent.job.as_ref().is_some_and(is_shutdown)) {
             return;
         }
         if ended {
-            self.give_receipt(node, epoch, clean_end);
+            self.issue_receipt(node, epoch, clean_end);
         } else {
             self.fence(node, epoch, "its shutdown has left processes behind");
         }
@@ -277,29 +277,29 @@ impl World {
         if upstream.outside {
             return (SOURCE, 0);
         }
-        let from = from_of(upstream);
-        (from, self.nodes[from].server.life)
+        let from = upstream_node(upstream);
+        (from, self.nodes[from].server.incarnation)
     }
 
-    fn source_of(&self, node: usize, source: Option<(usize, u64)>) -> Option<Data> {
-        let (from, life) = source?;
+    fn source_data(&self, node: usize, source: Option<(usize, u64)>) -> Option<Data> {
+        let (from, incarnation) = source?;
         if from == SOURCE {
             return self.source_cluster_data();
         }
         let server = &self.nodes[from].server;
-        let runs = matches!(server.run, Run::Primary | Run::Standby);
-        let serves = runs && server.life == life && self.net.reaches(node, from, self.now);
+        let runs = matches!(server.run, RunState::Primary | RunState::Standby);
+        let serves = runs && server.incarnation == incarnation && self.net.reaches(node, from, self.now);
         let logs_in = self.accepts_password(from, &self.state(node).secrets.replication_password);
         server.data.filter(|_| serves && logs_in)
     }
 
-    fn on_the_line(&mut self, node: usize, epoch: Epoch) {
-        self.whole_again(node);
+    fn record_lineage(&mut self, node: usize, epoch: Epoch) {
+        self.mark_data_intact(node);
         self.agent(node).memory.lineage = Some(epoch);
         self.nodes[node].disk.lineage = Some(epoch);
     }
 
-    pub fn whole_again(&mut self, node: usize) {
+    pub fn mark_data_intact(&mut self, node: usize) {
         self.nodes[node].disk.broken = false;
         let memory = &mut self.agent(node).memory;
         memory.broken = false;
@@ -309,7 +309,7 @@ impl World {
     }
 }
 
-fn from_of(upstream: &Upstream) -> usize {
+fn upstream_node(upstream: &Upstream) -> usize {
     let number: u64 = upstream
         .host
         .trim_start_matches('n')

@@ -1,10 +1,10 @@
 //! Simulates the agent's lease thread: renewals, the deadline, fencing and the voter role.
 
 use crate::clock::MS;
-use crate::event::{Event, Msg, Releasing, Timer};
-use crate::faults::Trouble;
+use crate::event::{Event, Msg, ReleaseRequest, Timer};
+use crate::faults::FaultEvent;
 use crate::mutants::Mutant;
-use crate::postgres::Run;
+use crate::postgres::RunState;
 use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::{Command, Release};
@@ -33,9 +33,9 @@ impl World {
         }
         let agent = self.agent(node);
         agent.voter.allow_promises(limit);
-        let mine =
+        let holds_epoch =
             state.holder == Some(me) && agent.fenced < state.epoch && agent.voter.pledge() <= state.epoch;
-        if !mine
+        if !holds_epoch
             || agent
                 .holder
                 .as_ref()
@@ -47,7 +47,7 @@ impl World {
         let before = agent.holder.replace(Holder::new(state.epoch, lease));
         // The previous epoch's server may keep running until that lease expires.
         agent.old_deadline = before
-            .filter(|holder| holder.valid(reading))
+            .filter(|holder| holder.is_valid(reading))
             .and_then(|holder| holder.deadline());
         let epoch = state.epoch;
         self.agent_after(node, 0, Timer::Renew { epoch });
@@ -56,7 +56,7 @@ impl World {
     pub fn renew(&mut self, node: usize, epoch: Epoch) {
         let state = self.state(node);
         let reading = self.reading(node);
-        let incarnation = self.nodes[node].life;
+        let incarnation = self.nodes[node].incarnation;
         let timing = state.settings.timing;
         let mutant = self.mutant;
         if state.epoch != epoch || state.holder != Some(id(node)) {
@@ -88,11 +88,11 @@ impl World {
         for voter in state.voters.all() {
             self.send(node, crate::raft::index(voter), msg.clone());
         }
-        let again = self.nodes[node].clock.until_any(
+        let interval = self.nodes[node].clock.until_any(
             self.now,
             reading.plus(if is_probe { PROBE_EVERY } else { timing.renew() }),
         );
-        self.agent_after(node, again, Timer::Renew { epoch });
+        self.agent_after(node, interval, Timer::Renew { epoch });
     }
 
     pub fn on_renew(
@@ -105,8 +105,8 @@ impl World {
         promise: Duration,
     ) {
         let reading = self.reading(node);
-        if self.mutant == Some(Mutant::PromiseTakenBack) {
-            self.take_promise_back(node, promise);
+        if self.mutant == Some(Mutant::PromiseShortened) {
+            self.shorten_promise(node, promise);
         }
         let mut answer = self.agent(node).voter.renew(epoch, incarnation, promise, reading);
         if self.mutant == Some(Mutant::PledgedVoterRenews) {
@@ -122,13 +122,13 @@ impl World {
     }
 
     /// For a mutant: forgets a promise that lasts longer than `promise`, but never a quarantine.
-    fn take_promise_back(&mut self, node: usize, promise: Duration) {
+    fn shorten_promise(&mut self, node: usize, promise: Duration) {
         let reading = self.reading(node);
-        let up = Duration::from_micros(self.now - self.nodes[node].agent_since);
+        let uptime = Duration::from_micros(self.now - self.nodes[node].agent_since);
         let voter = &mut self.agent(node).voter;
         let (pledge, limit) = (voter.pledge(), voter.promise_limit());
-        if up > limit * 2 && voter.bound_for(pledge.next(), reading) > promise {
-            *voter = agent_core::lease::Voter::started(pledge, Duration::ZERO, reading);
+        if uptime > limit * 2 && voter.bound_for(pledge.next(), reading) > promise {
+            *voter = agent_core::lease::Voter::on_start(pledge, Duration::ZERO, reading);
             voter.allow_promises(limit);
         }
     }
@@ -147,7 +147,7 @@ impl World {
         let mutant = self.mutant;
         // A reply to the agent's previous incarnation would be mistaken for a reply to the current renewal with the
         // same number.
-        if incarnation != self.nodes[node].life {
+        if incarnation != self.nodes[node].incarnation {
             return;
         }
         self.answer_while_suspended(node, epoch, answer);
@@ -158,40 +158,40 @@ impl World {
         let Some(holder) = agent.holder.as_mut().filter(|holder| holder.epoch() == epoch) else {
             return;
         };
-        let had = holder.valid(reading);
-        let longer = if mutant == Some(Mutant::DeadlineFromTheAnswer) {
+        let was_valid = holder.is_valid(reading);
+        let extended = if mutant == Some(Mutant::DeadlineFromReply) {
             agent
-                .answers
-                .retain(|(of, who)| of + 4 > round && (*of, *who) != (round, id(by)));
-            agent.answers.push((round, id(by)));
-            let who = agent
-                .answers
+                .renewal_replies
+                .retain(|(answered_round, voters)| answered_round + 4 > round && (*answered_round, *voters) != (round, id(by)));
+            agent.renewal_replies.push((round, id(by)));
+            let voters = agent
+                .renewal_replies
                 .iter()
-                .filter(|(of, _)| *of == round)
-                .map(|(_, who)| *who)
+                .filter(|(answered_round, _)| *answered_round == round)
+                .map(|(_, voters)| *voters)
                 .collect();
-            state.voters.majority(&who)
+            state.voters.is_majority(&voters)
                 && holder.renew(reading).is_some_and(|fresh| {
-                    who.into_iter()
-                        .any(|voter| holder.acknowledged(fresh.round, voter, &state.voters, reading))
+                    voters.into_iter()
+                        .any(|voter| holder.on_ack(fresh.round, voter, &state.voters, reading))
                 })
         } else {
-            holder.acknowledged(round, id(by), &state.voters, reading)
+            holder.on_ack(round, id(by), &state.voters, reading)
         };
-        if !longer {
+        if !extended {
             return;
         }
         agent.old_deadline = None;
         if let Some(deadline) = agent.holder.as_ref().and_then(Holder::deadline) {
-            agent.support.earned(deadline, state.voters.version);
+            agent.support.record_deadline(deadline, state.voters.version);
         }
         let version = agent.support.version();
         self.arm_guard(node);
-        if state.voters.unsettled() && version == state.voters.version {
+        if state.voters.has_old_sets() && version == state.voters.version {
             self.propose(node, Command::VotersSettled { version });
         }
-        if !had {
-            self.look_soon(node);
+        if !was_valid {
+            self.wake_node_loop(node);
         }
         self.arm_deadline(node);
     }
@@ -234,8 +234,8 @@ impl World {
             .is_some_and(|holder| holder.deadline().is_some());
         match self.mutant {
             Some(Mutant::NoFenceAtLeaseEnd) => return,
-            Some(Mutant::HolderNeverGivesUp) if held => {}
-            Some(Mutant::ExtendedAfterItsEnd | Mutant::HolderNeverGivesUp) => {
+            Some(Mutant::HolderNeverReleases) if held => {}
+            Some(Mutant::ExtendedAfterExpiry | Mutant::HolderNeverReleases) => {
                 let lease = self.state(node).settings.timing.lease();
                 self.agent(node).holder = Some(Holder::new(epoch, lease));
                 // Otherwise the lease would expire again immediately.
@@ -264,23 +264,23 @@ impl World {
             return;
         }
         agent.fencing = Some(epoch);
-        self.note(|| format!("n{} fences epoch {epoch}: {why}", node + 1));
+        self.trace(|| format!("n{} fences epoch {epoch}: {why}", node + 1));
         self.agent_after(node, delay, Timer::Kill { epoch });
     }
 
     pub fn kill(&mut self, node: usize, epoch: Epoch) {
         if self.mutant == Some(Mutant::OnlyPostmasterKilled) {
             self.kill_postmaster(node);
-        } else if !self.end_server(node) && self.mutant != Some(Mutant::ReceiptBeforeTheEnd) {
+        } else if !self.try_kill_server(node) && self.mutant != Some(Mutant::ReceiptBeforeExit) {
             self.agent_after(node, 10 * MS, Timer::Kill { epoch });
             return;
         }
         self.agent(node).fencing = None;
-        self.give_receipt(node, epoch, None);
+        self.issue_receipt(node, epoch, None);
     }
 
-    pub fn give_receipt(&mut self, node: usize, epoch: Epoch, clean_end: Option<Position>) {
-        if self.nodes[node].server.run != Run::Down && self.mutant != Some(Mutant::ReceiptBeforeTheEnd) {
+    pub fn issue_receipt(&mut self, node: usize, epoch: Epoch, clean_end: Option<Position>) {
+        if self.nodes[node].server.run != RunState::Down && self.mutant != Some(Mutant::ReceiptBeforeExit) {
             self.violation(&format!(
                 "n{} gives a receipt for a server that has not ended",
                 node + 1
@@ -289,9 +289,9 @@ impl World {
         let receipt = FenceReceipt {
             epoch,
             node: id(node),
-            incarnation: self.nodes[node].life,
+            incarnation: self.nodes[node].incarnation,
             clean_end,
-            data: self.data_of(node).filter(|_| !self.nodes[node].old),
+            data: self.data_of(node).filter(|_| !self.nodes[node].runs_old_version),
         };
         let agent = self.agent(node);
         agent.fenced = agent.fenced.max(epoch);
@@ -301,15 +301,15 @@ impl World {
         agent.old_deadline = None;
         agent.receipt = Some(receipt);
         if let Some(guard) = &mut self.nodes[node].guard {
-            guard.ended(epoch);
+            guard.record_stop(epoch);
         }
         self.broadcast(node, &Msg::Receipt(receipt));
-        if !self.healed && self.rng.chance(self.plan.at_grants / 3) {
+        if !self.healed && self.rng.chance(self.plan.grant_fault_permille / 3) {
             let delay = self.rng.mostly_short(0, 60 * MS);
-            self.after(delay, Event::Trouble(Trouble::Restart { node }));
+            self.after(delay, Event::Fault(FaultEvent::Restart { node }));
         }
         self.report(node);
-        self.look_soon(node);
+        self.wake_node_loop(node);
     }
 
     pub fn on_receipt(&mut self, node: usize, mut receipt: FenceReceipt) {
@@ -320,13 +320,13 @@ impl World {
             receipt.incarnation = u64::MAX;
         }
         let agent = self.agent(node);
-        agent.voter.receipt(&receipt);
+        agent.voter.on_receipt(&receipt);
         if mutant == Some(Mutant::ReceiptEndsQuarantine)
             && agent.voter.report(state.epoch.next(), reading).epoch == Epoch(0)
         {
             let limit = agent.voter.promise_limit();
             let pledge = agent.voter.pledge();
-            agent.voter = agent_core::lease::Voter::started(pledge, Duration::ZERO, reading);
+            agent.voter = agent_core::lease::Voter::on_start(pledge, Duration::ZERO, reading);
             agent.voter.allow_promises(limit);
         }
         if receipt.epoch == state.epoch && Some(receipt.node) == state.holder {
@@ -345,18 +345,18 @@ impl World {
     }
 
     /// Handles a request to pledge to `epoch`: support no earlier epoch, and receive no more WAL from its lease holder.
-    pub fn on_ask_release(&mut self, node: usize, releasing: Releasing) {
-        let next = releasing.epoch;
+    pub fn on_ask_release(&mut self, node: usize, request: ReleaseRequest) {
+        let next = request.epoch;
         let state = self.state(node);
         let server = &self.nodes[node].server;
-        if let (Some(wait_for), Some(place), Some(_)) = (releasing.wait_for, server.place(), &server.receiver)
+        if let (Some(wait_for), Some(place), Some(_)) = (request.wait_for, server.position(), &server.receiver)
             && place.lsn < wait_for.0
-            && self.now - releasing.since < 500 * MS
+            && self.now - request.since < 500 * MS
         {
-            self.agent_after(node, 5 * MS, Timer::Release(releasing));
+            self.agent_after(node, 5 * MS, Timer::Release(request));
             return;
         }
-        if let Some(receipt) = releasing.receipt {
+        if let Some(receipt) = request.receipt {
             self.on_receipt(node, receipt);
         }
         let reading = self.reading(node);
@@ -370,7 +370,7 @@ impl World {
         if bound || holds || fencing || state.epoch >= next || self.agent(node).releasing {
             self.send(
                 node,
-                releasing.asker,
+                request.requester,
                 Msg::Released {
                     epoch: next,
                     release: None,
@@ -381,51 +381,51 @@ impl World {
         let disk = if self.nodes[node].slow_until > self.now {
             self.rng.between(50, 800) * MS
         } else {
-            self.takes(MS, 15 * MS)
+            self.draw_duration(MS, 15 * MS)
         };
         let agent = self.agent(node);
         agent.voter.release(next);
         agent.releasing = true;
-        self.agent_after(node, disk, Timer::PledgeSafe(releasing));
+        self.agent_after(node, disk, Timer::PledgeDurable(request));
     }
 
     /// Disconnects the standby from its upstream, now that the pledge is on disk.
-    pub fn pledge_is_safe(&mut self, node: usize, releasing: Releasing) {
+    pub fn on_pledge_durable(&mut self, node: usize, request: ReleaseRequest) {
         if self.mutant != Some(Mutant::ReleaseNotDurable) {
-            let pledge = self.nodes[node].disk.pledge.max(releasing.epoch);
+            let pledge = self.nodes[node].disk.pledge.max(request.epoch);
             self.nodes[node].disk.pledge = pledge;
         }
         let mut delay = 0;
-        if self.nodes[node].server.run == Run::Standby && self.mutant != Some(Mutant::UpstreamKeptOnPledge) {
-            let conf = self.conf_alone(node);
+        if self.nodes[node].server.run == RunState::Standby && self.mutant != Some(Mutant::UpstreamKeptOnPledge) {
+            let conf = self.conf_without_upstream(node);
             delay = self.reload_server(node, &conf);
             self.agent(node).conf = Some(conf);
         }
-        self.agent_after(node, delay + 1, Timer::Cut(releasing));
+        self.agent_after(node, delay + 1, Timer::UpstreamDisconnected(request));
     }
 
-    pub fn answer_release(&mut self, node: usize, releasing: &Releasing) {
+    pub fn answer_release(&mut self, node: usize, request: &ReleaseRequest) {
         self.agent(node).releasing = false;
         let job = self.agent(node).job.is_some() || !self.may_report_position(node);
-        let strays = self.mutant != Some(Mutant::StrayedDataCount);
+        let honors_divergence = self.mutant != Some(Mutant::DivergedDataCounts);
         let server = &self.nodes[node].server;
         // Report no position for data that a job is about to change, or that was written without a grant.
-        let data = server.data.filter(|data| !(job || data.strayed && strays));
+        let data = server.data.filter(|data| !(job || data.diverged && honors_divergence));
         let agent = self.nodes[node].agent.as_ref();
         let ended = agent.and_then(|agent| agent.receipt).is_some_and(|receipt| {
-            receipt.epoch.next() == releasing.epoch
+            receipt.epoch.next() == request.epoch
                 && receipt.clean_end.is_some()
                 && receipt.data == data.map(|data| data.id)
         });
-        let cut = server.receiver.is_none() && server.upstream.is_none();
-        let tells = match server.run {
-            Run::Standby => cut || self.mutant == Some(Mutant::UpstreamKeptOnPledge),
-            Run::Down => ended,
+        let disconnected = server.receiver.is_none() && server.upstream.is_none();
+        let reports_position = match server.run {
+            RunState::Standby => disconnected || self.mutant == Some(Mutant::UpstreamKeptOnPledge),
+            RunState::Down => ended,
             _ => false,
         };
         let position = data
-            .filter(|_| tells)
-            .map(|data| self.wal.position(data.place))
+            .filter(|_| reports_position)
+            .map(|data| self.wal.position(data.position))
             .map(|position| match self.mutant {
                 Some(Mutant::PositionWithoutTimeline) => Position {
                     timeline: TimelineId(1),
@@ -433,8 +433,8 @@ impl World {
                 },
                 _ => position,
             });
-        self.note(|| format!("n{} pledges to {}: {position:?}", node + 1, releasing.epoch));
-        let release = self.pledged_as(
+        self.trace(|| format!("n{} pledges to {}: {position:?}", node + 1, request.epoch));
+        let release = self.release_for_version(
             node,
             Release {
                 data: self.data_of(node).filter(|_| position.is_some()),
@@ -443,16 +443,16 @@ impl World {
         );
         self.send(
             node,
-            releasing.asker,
+            request.requester,
             Msg::Released {
-                epoch: releasing.epoch,
+                epoch: request.epoch,
                 release: Some(release),
             },
         );
     }
 
     /// Returns the configuration of a server that has no upstream and acknowledges no commits.
-    pub fn conf_alone(&self, node: usize) -> Conf {
-        Conf::alone(&self.state(node), id(node))
+    pub fn conf_without_upstream(&self, node: usize) -> Conf {
+        Conf::without_upstream(&self.state(node), id(node))
     }
 }

@@ -4,24 +4,24 @@
 //! be within the bound. If an operator accepts data loss, there is no limit.
 
 use crate::clock::{MS, Time};
-use crate::wal::Place;
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::{Cause, ClusterState, EpochChange};
 use agent_core::ids::Epoch;
 use std::collections::BTreeMap;
 
 /// The maximum age of a primary's last reported end of WAL when it fails. Later writes are unknown to the cluster.
-const WORD: Time = 1_500 * MS;
+const MAX_REPORT_AGE: Time = 1_500 * MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Allowed {
+enum AllowedLoss {
     Bytes(u64),
     Anything,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Acknowledged {
-    place: Place,
+    point: WalPoint,
     at: Time,
 }
 
@@ -30,31 +30,31 @@ pub struct Losses {
     /// The commits that must survive, in order.
     kept: Vec<Acknowledged>,
     /// The loss that each grant since the last promotion allows.
-    allowed: BTreeMap<Epoch, Allowed>,
+    allowed: BTreeMap<Epoch, AllowedLoss>,
     /// The latest epoch whose grant allows a loss.
     lossy: Epoch,
     /// The latest epoch whose accepted data loss also applies to the next grant, whatever the feature level is by then.
-    freed: Option<Epoch>,
+    loss_carries_over: Option<Epoch>,
 }
 
 impl Losses {
-    /// Every later primary must have the WAL up to `place`.
-    pub fn require(&mut self, place: Place, at: Time) {
-        self.kept.push(Acknowledged { place, at });
+    /// Every later primary must have the WAL up to `point`.
+    pub fn require(&mut self, point: WalPoint, at: Time) {
+        self.kept.push(Acknowledged { point, at });
     }
 
     pub fn granted(&mut self, before: &ClusterState, change: &EpochChange) {
         let epoch = before.epoch.next();
-        let by_word = change.cause == Cause::ManualFailover && change.may_lose_bytes.is_some();
+        let operator_accepted = change.cause == Cause::ManualFailover && change.may_lose_bytes.is_some();
         // Rules that list only node names forget earlier acknowledgments once a loss is accepted (docs/safety.md,
         // section 6).
-        let freed = self.freed == Some(before.epoch) && before.promotion.is_none();
-        if (by_word && before.level == 0) || freed {
-            self.freed = Some(epoch);
+        let loss_carries_over = self.loss_carries_over == Some(before.epoch) && before.promotion.is_none();
+        if (operator_accepted && before.level == 0) || loss_carries_over {
+            self.loss_carries_over = Some(epoch);
         }
         let allowed = match change.may_lose_bytes {
-            _ if by_word || freed => Allowed::Anything,
-            Some(bytes) => Allowed::Bytes(before.settings.max_lag_bytes.max(bytes)),
+            _ if operator_accepted || loss_carries_over => AllowedLoss::Anything,
+            Some(bytes) => AllowedLoss::Bytes(before.settings.max_lag_bytes.max(bytes)),
             None => return,
         };
         self.allowed.insert(epoch, allowed);
@@ -64,17 +64,17 @@ impl Losses {
 
 impl World {
     /// A committed restore discards exactly the commits after its recovery target.
-    pub fn discard_commits_after(&mut self, target: Place) {
+    pub fn discard_commits_after(&mut self, target: WalPoint) {
         let losses = &mut self.checks.losses;
         losses
             .kept
-            .retain(|commit| self.wal.contains(target, commit.place));
+            .retain(|commit| self.wal.contains(target, commit.point));
         losses.require(target, self.now);
     }
 
     pub fn check_has_every_commit(&mut self, node: usize, reader: &str) {
-        let end = self.nodes[node].server.place();
-        let has = |commit: &Acknowledged| end.is_some_and(|end| self.wal.contains(end, commit.place));
+        let end = self.nodes[node].server.position();
+        let has = |commit: &Acknowledged| end.is_some_and(|end| self.wal.contains(end, commit.point));
         if !self.checks.losses.kept.iter().all(has) {
             self.violation(&format!(
                 "lost: {reader} reads n{}, which lacks acknowledged commits",
@@ -84,7 +84,7 @@ impl World {
     }
 
     /// Checks that the latest primary has a newly acknowledged commit, and records that the commit must survive.
-    pub fn check_kept(&mut self, node: usize, place: Place) {
+    pub fn check_commit_kept(&mut self, node: usize, point: WalPoint) {
         let epoch = self.nodes[node].server.epoch;
         // Only the lease stops an asynchronous primary from acknowledging more commits.
         if self.checks.losses.lossy > epoch && self.nodes[node].unguarded {
@@ -93,28 +93,28 @@ impl World {
         if let Some((newest, branch)) = self.checks.newest
             && newest > epoch
         {
-            let end = Place {
+            let end = WalPoint {
                 branch,
                 lsn: u64::MAX,
             };
-            if !self.wal.contains(end, place) {
+            if !self.wal.contains(end, point) {
                 self.violation(&format!(
-                    "lost: n{} acknowledges {place:?} under epoch {epoch}, epoch {newest} does not have it",
+                    "lost: n{} acknowledges {point:?} under epoch {epoch}, epoch {newest} does not have it",
                     node + 1
                 ));
             }
         }
-        self.checks.losses.require(place, self.now);
+        self.checks.losses.require(point, self.now);
     }
 
-    /// Checks the commits that are lost by a promotion in `epoch` at `place`. The promotion may happen late, after the
+    /// Checks the commits that are lost by a promotion in `epoch` at `point`. The promotion may happen late, after the
     /// next grant.
-    pub fn check_nothing_lost(&mut self, epoch: Epoch, place: Place) {
+    pub fn check_nothing_lost(&mut self, epoch: Epoch, point: WalPoint) {
         let later = self.checks.losses.allowed.split_off(&epoch.next());
         let allowed = std::mem::replace(&mut self.checks.losses.allowed, later);
         let (lost, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.checks.losses.kept)
             .into_iter()
-            .partition(|commit| !self.wal.contains(place, commit.place));
+            .partition(|commit| !self.wal.contains(point, commit.point));
         self.checks.losses.kept = kept;
         let (Some(first), Some(last)) = (lost.first(), lost.last()) else {
             return;
@@ -122,35 +122,35 @@ impl World {
         let bound = match allowed.values().max() {
             None => {
                 self.violation(&format!(
-                    "lost: the new primary at {place:?} does not have {:?}",
-                    first.place
+                    "lost: the new primary at {point:?} does not have {:?}",
+                    first.point
                 ));
                 return;
             }
-            Some(Allowed::Anything) => None,
-            Some(Allowed::Bytes(_)) => Some(
+            Some(AllowedLoss::Anything) => None,
+            Some(AllowedLoss::Bytes(_)) => Some(
                 allowed
                     .values()
                     .map(|allowed| match allowed {
-                        Allowed::Bytes(bytes) => *bytes,
-                        Allowed::Anything => 0,
+                        AllowedLoss::Bytes(bytes) => *bytes,
+                        AllowedLoss::Anything => 0,
                     })
                     .sum::<u64>(),
             ),
         };
         let Some(bound) = bound else {
-            self.tally.count("an operator gave commits up");
+            self.coverage.count("an operator gave commits up");
             return;
         };
-        self.tally
+        self.coverage
             .count("an asynchronous failover lost commits within its bound");
         let lease = self.nodes.iter().map(|node| node.disk.promise_limit).max();
-        let blind = WORD + lease.map_or(0, |lease| Time::try_from(lease.as_micros()).unwrap_or(Time::MAX));
-        let could_know = lost.iter().rev().find(|commit| commit.at + blind < last.at);
-        let bytes = could_know.map_or(0, |commit| self.wal.missing(place, commit.place));
+        let unreported_window = MAX_REPORT_AGE + lease.map_or(0, |lease| Time::try_from(lease.as_micros()).unwrap_or(Time::MAX));
+        let last_knowable = lost.iter().rev().find(|commit| commit.at + unreported_window < last.at);
+        let bytes = last_knowable.map_or(0, |commit| self.wal.missing(point, commit.point));
         if bytes > bound {
             self.violation(&format!(
-                "lost: the new primary at {place:?} lacks {bytes} bytes that the cluster could know of, and {bound} are allowed"
+                "lost: the new primary at {point:?} lacks {bytes} bytes that the cluster could know of, and {bound} are allowed"
             ));
         }
     }

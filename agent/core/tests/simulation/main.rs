@@ -13,27 +13,27 @@
 //! PGCTL_SIM_SEED=4711 cargo test -p agent-core --test simulation one_seed -- --ignored --nocapture
 //! ```
 
-mod by_hand;
+mod external_promotion;
 mod checks;
 mod clock;
 mod coordinator;
 mod disks;
 mod driver;
 mod event;
-mod exam;
+mod final_check;
 mod faults;
 mod guard;
-mod healing;
+mod convergence;
 mod jobs;
 mod lease;
 mod losses;
 mod membership;
-mod moves;
+mod address_changes;
 mod mutants;
 mod network;
 mod node;
 mod observe;
-mod orders;
+mod operator;
 mod plan;
 mod postgres;
 mod procedures;
@@ -45,9 +45,9 @@ mod rng;
 mod stonith;
 mod suspension;
 mod tags;
-mod tally;
+mod coverage;
 mod tasks;
-mod unending;
+mod unkillable;
 mod versions;
 mod wal;
 mod world;
@@ -55,12 +55,12 @@ mod world;
 use mutants::Mutant;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
-use tally::Total;
+use coverage::CoverageTotals;
 use world::{Outcome, World};
 
 const THREADS: u64 = 2;
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
@@ -68,25 +68,25 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Outcome {
     World::new(seed, mutant, false).run()
 }
 
-/// Runs `seeds` seeds, stopping early after `most` failures. Returns the failures in seed order, the number of runs and
+/// Runs `seeds` seeds, stopping early after `limit` failures. Returns the failures in seed order, the number of runs and
 /// the coverage totals.
-fn sweep(first: u64, seeds: u64, mutant: Option<Mutant>, most: usize) -> (Vec<(u64, Outcome)>, u64, Total) {
+fn sweep(first: u64, seeds: u64, mutant: Option<Mutant>, limit: usize) -> (Vec<(u64, Outcome)>, u64, CoverageTotals) {
     let next = AtomicU64::new(first);
     let failures = std::sync::Mutex::new(Vec::new());
-    let run_so_far = AtomicU64::new(0);
-    let total = std::sync::Mutex::new(Total::default());
+    let completed = AtomicU64::new(0);
+    let total = std::sync::Mutex::new(CoverageTotals::default());
     std::thread::scope(|scope| {
-        for _ in 0..number("PGCTL_SIM_THREADS").unwrap_or(THREADS) {
+        for _ in 0..env_number("PGCTL_SIM_THREADS").unwrap_or(THREADS) {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let enough = failures.lock().expect("no panic holds it").len() >= most;
+                    let enough = failures.lock().expect("no panic holds it").len() >= limit;
                     if seed >= first + seeds || enough {
                         break;
                     }
                     let outcome = run(seed, mutant);
-                    run_so_far.fetch_add(1, Ordering::Relaxed);
-                    total.lock().expect("no panic holds it").add(&outcome.tally);
+                    completed.fetch_add(1, Ordering::Relaxed);
+                    total.lock().expect("no panic holds it").add(&outcome.coverage);
                     if outcome.violation.is_some() {
                         failures.lock().expect("no panic holds it").push((seed, outcome));
                     }
@@ -97,19 +97,19 @@ fn sweep(first: u64, seeds: u64, mutant: Option<Mutant>, most: usize) -> (Vec<(u
     let mut failures = failures.into_inner().expect("no panic holds it");
     failures.sort_by_key(|(seed, _)| *seed);
     let total = total.into_inner().expect("no panic holds it");
-    (failures, run_so_far.load(Ordering::Relaxed), total)
+    (failures, completed.load(Ordering::Relaxed), total)
 }
 
 #[test]
 fn no_seed_violates_anything() {
-    let seeds = number("PGCTL_SIM_SEEDS").unwrap_or(5_000);
-    let first = number("PGCTL_SIM_FIRST").unwrap_or(0);
-    let began = Instant::now();
+    let seeds = env_number("PGCTL_SIM_SEEDS").unwrap_or(5_000);
+    let first = env_number("PGCTL_SIM_FIRST").unwrap_or(0);
+    let started = Instant::now();
     let (failures, run, total) = sweep(first, seeds, None, 20);
     total.print();
     eprintln!(
         "{run} seeds in {:.1} s, {} violations",
-        began.elapsed().as_secs_f64(),
+        started.elapsed().as_secs_f64(),
         failures.len()
     );
     for (seed, outcome) in &failures {
@@ -127,8 +127,8 @@ fn no_seed_violates_anything() {
 
 #[test]
 #[ignore = "replays the seed in PGCTL_SIM_SEED"]
-fn one_seed_that_was_asked_for() {
-    let seed = number("PGCTL_SIM_SEED").expect("PGCTL_SIM_SEED is set");
+fn replay_one_seed() {
+    let seed = env_number("PGCTL_SIM_SEED").expect("PGCTL_SIM_SEED is set");
     let mutant = std::env::var("PGCTL_SIM_MUTANT").ok().map(|name| {
         *Mutant::PLAIN
             .iter()
@@ -162,20 +162,20 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn every_mutant_is_caught() {
-    let most = number("PGCTL_SIM_MUTANT_SEEDS").unwrap_or(20_000);
+    let limit = env_number("PGCTL_SIM_MUTANT_SEEDS").unwrap_or(20_000);
     let mut survivors = Vec::new();
     let only = std::env::var("PGCTL_SIM_MUTANT").ok();
-    let asked_for = |mutant: &Mutant| only.as_ref().is_none_or(|only| format!("{mutant:?}") == *only);
-    for mutant in Mutant::PLAIN.into_iter().chain(Mutant::DEEP).filter(asked_for) {
-        let began = Instant::now();
+    let is_selected = |mutant: &Mutant| only.as_ref().is_none_or(|only| format!("{mutant:?}") == *only);
+    for mutant in Mutant::PLAIN.into_iter().chain(Mutant::DEEP).filter(is_selected) {
+        let started = Instant::now();
         let (mut failures, mut run, _) = match mutant.known_seed() {
             Some(seed) => sweep(seed, 1, Some(mutant), 1),
             None => Default::default(),
         };
         if failures.is_empty() {
-            (failures, run, _) = sweep(0, most, Some(mutant), 1);
+            (failures, run, _) = sweep(0, limit, Some(mutant), 1);
         }
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         match failures.first() {
             Some((seed, outcome)) => eprintln!(
                 "{mutant:?}: seed {seed}, {run} runs, {seconds:.1} s: {}",
@@ -219,8 +219,8 @@ fn sweep_with_stonith(seeds: u64, mutant: Option<Mutant>) -> Vec<(u64, String)> 
 }
 
 #[test]
-fn no_seed_violates_anything_where_the_others_machine_must_be_off() {
-    let seeds = number("PGCTL_SIM_STONITH_SEEDS").unwrap_or(1_000);
+fn no_seed_violates_anything_with_stonith() {
+    let seeds = env_number("PGCTL_SIM_STONITH_SEEDS").unwrap_or(1_000);
     let violations = sweep_with_stonith(seeds, None);
     assert!(violations.is_empty(), "{violations:?}");
 }
@@ -228,8 +228,8 @@ fn no_seed_violates_anything_where_the_others_machine_must_be_off() {
 /// The second half of the argument for `stonith = required`: it prevents two writable servers even if the lease timing
 /// constraint is violated.
 #[test]
-fn a_lease_that_is_too_short_does_no_harm_where_the_others_machine_must_be_off() {
-    let seeds = number("PGCTL_SIM_STONITH_SEEDS").unwrap_or(1_000);
+fn stonith_compensates_for_unsafe_lease_timing() {
+    let seeds = env_number("PGCTL_SIM_STONITH_SEEDS").unwrap_or(1_000);
     let mutant = Some(Mutant::PromiseAsShortAsLease);
     let caught = (0..seeds).any(|seed| run(seed, mutant).violation.is_some());
     assert!(

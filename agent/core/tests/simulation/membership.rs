@@ -87,7 +87,7 @@ impl Case {
             if self.outage == Outage::StandbyBefore(step) || self.outage == Outage::PrimaryBefore(step) {
                 run.fail(self.outage == Outage::PrimaryBefore(step));
             }
-            run.world.note(|| format!("--- {change:?}"));
+            run.world.trace(|| format!("--- {change:?}"));
             if matches!(change, Change::AddData | Change::AddWitness) {
                 run.add();
             } else if let Some(node) = run.target(*change) {
@@ -111,9 +111,9 @@ impl Run {
     fn boot(&mut self, nodes: usize) {
         let world = &mut self.world;
         world.healed = true;
-        world.last = Time::MAX;
+        world.convergence_deadline = Time::MAX;
         world.raft = Raft::new((0..nodes).map(id).collect());
-        let mut command = world.founding();
+        let mut command = world.bootstrap_command();
         if let Command::Found { members, .. } = &mut command {
             members.retain(|node, _| index(*node) < nodes);
         }
@@ -121,7 +121,7 @@ impl Run {
             world.nodes[node].disk.promise_limit = world.plan.settings.timing.promise();
         }
         (0..nodes).for_each(|node| world.start_agent(node));
-        world.found(&command);
+        world.bootstrap(&command);
         world.after(0, Event::Raft(RaftEvent::Tick));
         world.after(world.plan.commit_every, Event::Client);
         self.expect_healthy();
@@ -139,7 +139,7 @@ impl Run {
         if self.world.checks.violation.is_none() {
             self.world.after(POLL, Event::Yield);
             self.world.run_events();
-            self.world.finish_voters();
+            self.world.finish_voter_change();
         }
         self.world.checks.violation.is_none()
     }
@@ -157,7 +157,7 @@ impl Run {
                 return;
             }
             if self.world.now > deadline {
-                let why = self.world.why_not_whole();
+                let why = self.world.convergence_blocker();
                 self.world
                     .violation(&format!("timed out waiting for {what}: {why}"));
             }
@@ -166,7 +166,7 @@ impl Run {
 
     fn expect_commits(&mut self) {
         self.expect("settled voters", |run| {
-            !run.world.raft.newest().voters.unsettled()
+            !run.world.raft.newest().voters.has_old_sets()
         });
         // An earlier lease must not be what keeps the primary running.
         let lease_over = self.world.now + self.world.plan.settings.timing.promise_ms * MS;
@@ -176,13 +176,13 @@ impl Run {
     }
 
     fn expect_healthy(&mut self) {
-        self.expect("a healthy cluster", |run| run.world.why_not_whole().is_empty());
+        self.expect("a healthy cluster", |run| run.world.convergence_blocker().is_empty());
         self.expect_commits();
     }
 
     fn power_off(&mut self, node: usize) {
         self.world.kill_server(node);
-        self.world.guard_starts_anew(node);
+        self.world.reset_guard(node);
         self.world.stop_agent(node);
     }
 
@@ -206,12 +206,12 @@ impl Run {
     fn add(&mut self) {
         let state = self.world.raft.newest().clone();
         let node = NodeId(state.next_node);
-        let Command::Found { members, .. } = self.world.founding() else {
+        let Command::Found { members, .. } = self.world.bootstrap_command() else {
             unreachable!("the bootstrap command lists every machine")
         };
         if state.members.len() < MAX_NODES {
             let command = Command::AddMember {
-                request: self.world.request(),
+                request: self.world.next_request_id(),
                 member: members[&node].clone(),
                 at: self.world.wall(),
             };
@@ -234,7 +234,7 @@ impl Run {
 
     fn set_maintenance(&mut self, node: NodeId, on: bool) {
         let command = Command::Maintenance {
-            request: self.world.request(),
+            request: self.world.next_request_id(),
             node,
             on,
             at: self.world.wall(),
@@ -271,7 +271,7 @@ impl Run {
     /// The Raft leader's part, as in `agent/consensus/src/removal.rs`.
     fn lead_removal(&mut self, node: NodeId, mut crashes: bool, deletes_early: bool) -> bool {
         let command = Command::RemoveMember {
-            request: self.world.request(),
+            request: self.world.next_request_id(),
             node,
             at: self.world.wall(),
         };
@@ -385,7 +385,7 @@ fn check_all(length: usize, changes: &[Change]) {
 #[test]
 fn every_short_sequence_of_membership_changes_keeps_the_cluster_writable() {
     use Change::*;
-    let length = crate::number("PGCTL_SIM_MEMBER_STEPS").map_or(3, |steps| steps as usize);
+    let length = crate::env_number("PGCTL_SIM_MEMBER_STEPS").map_or(3, |steps| steps as usize);
     check_all(
         length,
         &[

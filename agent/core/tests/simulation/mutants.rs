@@ -9,9 +9,9 @@ use agent_core::pg::TimelineId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     PromiseAsShortAsLease,
-    PromiseTakenBack,
-    DeadlineFromTheAnswer,
-    ExtendedAfterItsEnd,
+    PromiseShortened,
+    DeadlineFromReply,
+    ExtendedAfterExpiry,
     NoFenceAtLeaseEnd,
     NoQuarantine,
     ReleaseNotDurable,
@@ -19,23 +19,23 @@ pub enum Mutant {
     RenewAfterFence,
     ReceiptEndsQuarantine,
     ReceiptCoversLaterIncarnations,
-    OldVotersDroppedAtOnce,
+    OldVotersDroppedEarly,
     EpochWithoutCompare,
     PromoteWithoutLease,
     GateWithoutQuorum,
     DegradedCountsAsCovered,
     RulePublishedAfterApply,
-    WalkEndsWithoutMark,
+    SyncDoneWithoutMarker,
     OldRulesDroppedAtGrant,
     TimelineNotReserved,
     PositionWithoutTimeline,
     UpstreamKeptOnPledge,
     NameWithoutEpoch,
-    GateBeforeFirstRow,
+    GateBeforeFirstCommit,
     OnlyPostmasterKilled,
     StandbyWithoutRule,
     PledgedVoterRenews,
-    HolderNeverGivesUp,
+    HolderNeverReleases,
     NoPledgeRepair,
     RuleReplacedAtBegin,
     GuardSleeps,
@@ -45,24 +45,24 @@ pub enum Mutant {
     FailedFreezeIgnored,
     /// Rules and pledges identify nodes instead of data directories, so a copy counts for the commits that the previous
     /// data acknowledged.
-    DataGoByTheirNode,
+    DataIdentifiedByNode,
     /// A manually promoted server reports positions, and its timeline counts like a granted one.
-    StrayedDataCount,
+    DivergedDataCounts,
     /// A server is fenced only once per epoch, even if it becomes writable again.
     FencedOnceIsEnough,
     /// Later promotion gates do not reuse a grant as proof.
     GrantsProveNothing,
     /// If the primary's end of WAL is unknown, no loss is assumed.
     UnknownLagIsNone,
-    ReceiptBeforeTheEnd,
+    ReceiptBeforeExit,
     /// Agents are assumed to support the latest feature level, whatever they have reported.
-    LevelOfTheMostRises,
+    LevelRaisedWithoutSupport,
     EpochWaitsForNames,
     AddressesLookedUpOnce,
     /// The lease holder's server is promoted even if its data directory has changed since the grant.
-    WhateverIsThereIsPromoted,
+    PromotesReplacedData,
     /// An agent with outdated state treats a grant that it does not know yet as divergence.
-    StrayedByAnOldState,
+    DivergedByStaleState,
     /// An agent restarts with an older state than it has applied, while its server keeps running.
     CommitIndexSavedLate,
 }
@@ -87,30 +87,30 @@ impl Mutant {
     /// faults, which would only make the triggering sequences rarer.
     pub const PLAIN: [Mutant; 31] = [
         Mutant::PromiseAsShortAsLease,
-        Mutant::PromiseTakenBack,
-        Mutant::DeadlineFromTheAnswer,
-        Mutant::ExtendedAfterItsEnd,
+        Mutant::PromiseShortened,
+        Mutant::DeadlineFromReply,
+        Mutant::ExtendedAfterExpiry,
         Mutant::NoFenceAtLeaseEnd,
         Mutant::NoQuarantine,
         Mutant::ReleaseNotDurable,
         Mutant::ReleaseWhileBound,
         Mutant::RenewAfterFence,
-        Mutant::OldVotersDroppedAtOnce,
+        Mutant::OldVotersDroppedEarly,
         Mutant::PromoteWithoutLease,
         Mutant::GateWithoutQuorum,
         Mutant::DegradedCountsAsCovered,
         Mutant::RulePublishedAfterApply,
-        Mutant::WalkEndsWithoutMark,
+        Mutant::SyncDoneWithoutMarker,
         Mutant::OldRulesDroppedAtGrant,
         Mutant::TimelineNotReserved,
         Mutant::PositionWithoutTimeline,
         Mutant::UpstreamKeptOnPledge,
         Mutant::NameWithoutEpoch,
-        Mutant::GateBeforeFirstRow,
+        Mutant::GateBeforeFirstCommit,
         Mutant::OnlyPostmasterKilled,
         Mutant::StandbyWithoutRule,
         Mutant::PledgedVoterRenews,
-        Mutant::HolderNeverGivesUp,
+        Mutant::HolderNeverReleases,
         Mutant::NoPledgeRepair,
         Mutant::RuleReplacedAtBegin,
         Mutant::GuardSleeps,
@@ -121,40 +121,40 @@ impl Mutant {
 
     /// Mutants that must be caught by faults that destroy or change the basis of the gate's evidence.
     pub const DEEP: [Mutant; 11] = [
-        Mutant::DataGoByTheirNode,
-        Mutant::StrayedDataCount,
+        Mutant::DataIdentifiedByNode,
+        Mutant::DivergedDataCounts,
         Mutant::FencedOnceIsEnough,
         Mutant::GrantsProveNothing,
         Mutant::UnknownLagIsNone,
-        Mutant::ReceiptBeforeTheEnd,
-        Mutant::LevelOfTheMostRises,
+        Mutant::ReceiptBeforeExit,
+        Mutant::LevelRaisedWithoutSupport,
         Mutant::EpochWaitsForNames,
         Mutant::AddressesLookedUpOnce,
-        Mutant::WhateverIsThereIsPromoted,
-        Mutant::StrayedByAnOldState,
+        Mutant::PromotesReplacedData,
+        Mutant::DivergedByStaleState,
     ];
 
     /// Returns a seed known to catch a mutant that few seeds catch. It is tried first. The full search is needed only
     /// after the model changes, and the test then prints the new seed.
     pub fn known_seed(self) -> Option<u64> {
         Some(match self {
-            Mutant::DeadlineFromTheAnswer => 3_405,
+            Mutant::DeadlineFromReply => 3_405,
             Mutant::ReleaseNotDurable => 2_187,
             Mutant::ReleaseWhileBound => 1_079,
-            Mutant::OldVotersDroppedAtOnce => 1_367,
+            Mutant::OldVotersDroppedEarly => 1_367,
             Mutant::NoPledgeRepair => 1_206,
             _ => return None,
         })
     }
 
     /// Returns the fault mix for a mutant that hardly any other mix catches.
-    pub fn trouble(self) -> Option<&'static [Fault]> {
+    pub fn fault_mix(self) -> Option<&'static [Fault]> {
         match self {
-            Mutant::PromiseTakenBack => {
+            Mutant::PromiseShortened => {
                 Some(&[Fault::Settings, Fault::Settings, Fault::Datagrams, Fault::OneWay])
             }
             Mutant::UnknownLagIsNone => {
-                Some(&[Fault::Silence, Fault::Silence, Fault::Starved, Fault::CutLink])
+                Some(&[Fault::PrimaryHostDown, Fault::PrimaryHostDown, Fault::WalStarvation, Fault::CutLink])
             }
             _ => None,
         }
@@ -172,7 +172,7 @@ impl Mutant {
                 return Some(state);
             }
             // Every timeline number counts as granted.
-            Mutant::StrayedDataCount => {
+            Mutant::DivergedDataCounts => {
                 let mut state = state.clone();
                 if let Some(oldest) = state.history.front_mut() {
                     oldest.timeline = TimelineId(u32::MAX);

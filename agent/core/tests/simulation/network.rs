@@ -6,7 +6,7 @@ use crate::rng::Rng;
 
 /// How a firewall or a full queue treats UDP datagrams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Datagrams {
+pub enum DatagramPolicy {
     Pass,
     Drop,
     Delay(Time),
@@ -17,18 +17,18 @@ pub struct Network {
     nodes: usize,
     cut: Vec<bool>,
     /// The treatment of datagrams on each directed link. Other traffic is unaffected.
-    datagrams: Vec<Datagrams>,
+    datagrams: Vec<DatagramPolicy>,
     /// For each pair of nodes, the time until which the first has only an outdated address of the second.
-    lost: Vec<Time>,
+    stale_address_until: Vec<Time>,
     /// For each pair of nodes, whether the first has received a datagram from the second's current address. Renewals
     /// are also sent there.
-    heard: Vec<bool>,
+    learned_address: Vec<bool>,
     /// When each node got its current address.
     moved: Vec<Time>,
     /// Datagrams lost, per thousand.
     pub loss: u64,
     /// The maximum delay of a delivered message.
-    pub longest: Time,
+    pub max_delay: Time,
 }
 
 impl Network {
@@ -36,43 +36,43 @@ impl Network {
         Network {
             nodes,
             cut: vec![false; nodes * nodes],
-            datagrams: vec![Datagrams::Pass; nodes * nodes],
-            lost: vec![0; nodes * nodes],
-            heard: vec![false; nodes * nodes],
+            datagrams: vec![DatagramPolicy::Pass; nodes * nodes],
+            stale_address_until: vec![0; nodes * nodes],
+            learned_address: vec![false; nodes * nodes],
             moved: vec![0; nodes],
             loss: 0,
-            longest: 20 * MS,
+            max_delay: 20 * MS,
         }
     }
 
-    pub fn open(&self, from: usize, to: usize) -> bool {
+    pub fn is_open(&self, from: usize, to: usize) -> bool {
         !self.cut[from * self.nodes + to]
     }
 
     /// Returns whether the link is open in both directions, as a connection requires.
-    pub fn both(&self, a: usize, b: usize) -> bool {
-        self.open(a, b) && self.open(b, a)
+    pub fn is_connected(&self, a: usize, b: usize) -> bool {
+        self.is_open(a, b) && self.is_open(b, a)
     }
 
     /// Returns whether `from` has the current address of `to`.
-    pub fn knows(&self, from: usize, to: usize, now: Time) -> bool {
-        self.lost[from * self.nodes + to] <= now
+    pub fn knows_address(&self, from: usize, to: usize, now: Time) -> bool {
+        self.stale_address_until[from * self.nodes + to] <= now
     }
 
     /// Whether `from` can open a connection to `to`.
     pub fn reaches(&self, from: usize, to: usize, now: Time) -> bool {
-        self.both(from, to) && self.knows(from, to, now)
+        self.is_connected(from, to) && self.knows_address(from, to, now)
     }
 
     /// Makes `from` unable to resolve `to` before `until`.
-    pub fn lose(&mut self, from: usize, to: usize, until: Time) {
+    pub fn invalidate_address(&mut self, from: usize, to: usize, until: Time) {
         if from != to {
-            self.lost[from * self.nodes + to] = until;
-            self.heard[from * self.nodes + to] = false;
+            self.stale_address_until[from * self.nodes + to] = until;
+            self.learned_address[from * self.nodes + to] = false;
         }
     }
 
-    pub fn has_moved(&mut self, node: usize, now: Time) {
+    pub fn record_move(&mut self, node: usize, now: Time) {
         self.moved[node] = now;
     }
 
@@ -80,18 +80,18 @@ impl Network {
         self.moved[node]
     }
 
-    /// Records that `by` has learned the address of `of` from a datagram.
-    pub fn hear(&mut self, by: usize, of: usize) {
-        self.heard[by * self.nodes + of] = true;
+    /// Records that `receiver` has learned the address of `sender` from a datagram.
+    pub fn learn_address(&mut self, receiver: usize, sender: usize) {
+        self.learned_address[receiver * self.nodes + sender] = true;
     }
 
-    pub fn has_heard(&self, by: usize, of: usize) -> bool {
-        self.heard[by * self.nodes + of]
+    pub fn has_learned_address(&self, receiver: usize, sender: usize) -> bool {
+        self.learned_address[receiver * self.nodes + sender]
     }
 
     /// Makes every name lookup succeed.
-    pub fn find_all(&mut self) {
-        self.lost.fill(0);
+    pub fn resolve_all(&mut self) {
+        self.stale_address_until.fill(0);
     }
 
     pub fn cut(&mut self, from: usize, to: usize) {
@@ -100,28 +100,28 @@ impl Network {
         }
     }
 
-    pub fn datagrams(&self, from: usize, to: usize) -> Datagrams {
+    pub fn datagrams(&self, from: usize, to: usize) -> DatagramPolicy {
         self.datagrams[from * self.nodes + to]
     }
 
-    pub fn treat_datagrams(&mut self, from: usize, to: usize, how: Datagrams) {
+    pub fn set_datagram_policy(&mut self, from: usize, to: usize, policy: DatagramPolicy) {
         if from != to {
-            self.datagrams[from * self.nodes + to] = how;
+            self.datagrams[from * self.nodes + to] = policy;
         }
     }
 
     pub fn heal(&mut self) {
         self.cut.fill(false);
-        self.datagrams.fill(Datagrams::Pass);
+        self.datagrams.fill(DatagramPolicy::Pass);
         self.loss = 0;
-        self.longest = 20 * MS;
+        self.max_delay = 20 * MS;
     }
 
     pub fn delay(&self, rng: &mut Rng) -> Time {
         if rng.chance(950) {
             rng.between(100, 900)
         } else {
-            rng.mostly_short(100, self.longest)
+            rng.mostly_short(100, self.max_delay)
         }
     }
 }

@@ -9,7 +9,7 @@ use agent_core::cluster::{Command, MemberKind, SyncRule};
 use agent_core::decide::cluster::CoordinatorMemory;
 use agent_core::decide::node::{Conf, NodeMemory};
 use agent_core::ids::{Epoch, NodeId, RequestId};
-use agent_core::lease::{Holder, Support, Voter, Watch};
+use agent_core::lease::{Holder, Support, Voter, GuardState};
 use agent_core::reason::Reason;
 use agent_core::time::ClockReading;
 use agent_core::view::{ClusterView, FenceReceipt};
@@ -46,18 +46,18 @@ pub struct Agent {
     pub switchover_seen: Option<(RequestId, bool)>,
     pub job: Option<Job>,
     /// The highest timeline known on this node when its data diverged.
-    pub strayed_on: u32,
+    pub diverged_timeline: u32,
     pub opening: Option<Epoch>,
     pub marking: Option<SyncRule>,
     pub checkpointing: bool,
     pub proposals: Vec<(u64, Command)>,
     pub releasing: bool,
-    pub look_pending: bool,
+    pub node_loop_pending: bool,
     pub coordinate_pending: bool,
     pub explain: Vec<Reason>,
     pub coordinator_reasons: Vec<Reason>,
     /// For the mutant that measures its lease from the reply: the renewal round and the voter of each reply.
-    pub answers: Vec<(u64, NodeId)>,
+    pub renewal_replies: Vec<(u64, NodeId)>,
     pub tasks: Tasks,
 }
 
@@ -66,7 +66,7 @@ pub struct Node {
     pub kind: MemberKind,
     pub clock: Clock,
     /// The number of times that the agent has started.
-    pub life: u64,
+    pub incarnation: u64,
     pub agent: Option<Agent>,
     pub disk: AgentDisk,
     /// The applied index when the agent last stopped.
@@ -74,26 +74,26 @@ pub struct Node {
     /// The agent is frozen.
     pub frozen: bool,
     /// The whole machine is frozen, including the server.
-    pub suspended: bool,
+    pub host_frozen: bool,
     /// When the machine last resumed. Its clocks kept running, and it needs a moment to notice.
     pub resumed: Option<Time>,
-    pub kept: Vec<Event>,
+    pub deferred_events: Vec<Event>,
     /// The server is running with nothing to enforce its lease.
     pub unguarded: bool,
     /// When the agent last started or resumed.
     pub agent_since: Time,
     /// The agent runs the previous version.
-    pub old: bool,
+    pub runs_old_version: bool,
     /// When the agent was last downgraded.
-    pub went_back: Option<Time>,
+    pub downgraded_at: Option<Time>,
     pub slow_until: Time,
     /// The node receives no WAL until this time.
     pub starved_until: Time,
     /// Until this time, the server's processes do not exit when killed.
-    pub unending_until: Time,
+    pub unkillable_until: Time,
     pub lag_until: Time,
     /// The guard, which kills the server when the lease expires. `None` in runs without guards.
-    pub guard: Option<Watch>,
+    pub guard: Option<GuardState>,
     /// The guard has frozen the server. Holds the server's events until it continues.
     pub halted: Option<Vec<Event>>,
     pub server: Server,

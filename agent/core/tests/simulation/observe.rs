@@ -2,40 +2,40 @@
 
 use crate::clock::MS;
 use crate::mutants::Mutant;
-use crate::postgres::{Run, SYSTEM, Sender};
+use crate::postgres::{RunState, SYSTEM, Sender};
 use crate::raft::id;
 use crate::world::World;
 use agent_core::ids::DataId;
 use agent_core::pg::{ControlFile, Lsn, TimelineId};
 use agent_core::view::{PgObservation, PrimaryView, Receiver, Server, StandbyConnection, StandbyView};
-use agent_core::vitals::{Pulse, Vitals};
+use agent_core::probe_results::{ProbeStatus, ProbeResults};
 
 impl World {
     /// Returns the observation that this node's agent version would make.
     pub fn observe(&self, node: usize) -> PgObservation {
-        self.as_told(node, self.seen_by_the_newest(node))
+        self.filter_for_version(node, self.observe_current_version(node))
     }
 
-    fn seen_by_the_newest(&self, node: usize) -> PgObservation {
+    fn observe_current_version(&self, node: usize) -> PgObservation {
         let server = &self.nodes[node].server;
         let condition = match (server.run, &server.data) {
             _ if self.busy_with_data(node).is_some() => Server::Busy {
                 job: self.busy_with_data(node).unwrap_or_default().to_owned(),
             },
             (_, None) => Server::NoData,
-            (Run::Down, _) => Server::Down,
-            (Run::Starting, _) => Server::Starting,
-            (Run::Ending, _) => Server::Unresponsive {
+            (RunState::Down, _) => Server::Down,
+            (RunState::Starting, _) => Server::Starting,
+            (RunState::Exiting, _) => Server::Unresponsive {
                 why: "some of its processes have not ended".to_owned(),
             },
-            (Run::Stopping, _) => Server::Unresponsive {
+            (RunState::Stopping, _) => Server::Unresponsive {
                 why: "it is shutting down".to_owned(),
             },
             _ if server.hung_until > self.now || self.nodes[node].halted.is_some() => Server::Unresponsive {
                 why: "no answer".to_owned(),
             },
-            (Run::Standby, Some(data)) => Server::Standby(StandbyView {
-                position: self.wal.position(data.place),
+            (RunState::Standby, Some(data)) => Server::Standby(StandbyView {
+                position: self.wal.position(data.position),
                 replay: Lsn(self.replay_lsn(node)),
                 replay_age_ms: None,
                 upstream: server
@@ -46,18 +46,18 @@ impl World {
                     .cloned(),
                 receiver: (server.receiver.is_some() || server.streams_from_source).then_some(Receiver {
                     streaming: true,
-                    latest_end: Lsn(data.place.lsn),
+                    latest_end: Lsn(data.position.lsn),
                 }),
                 replay_paused: self.is_at_recovery_target(node),
             }),
-            (Run::Primary, Some(data)) => Server::Primary(PrimaryView {
-                position: self.wal.position(data.place),
-                history: self.wal.history(data.place.branch),
+            (RunState::Primary, Some(data)) => Server::Primary(PrimaryView {
+                position: self.wal.position(data.position),
+                history: self.wal.history(data.position.branch),
                 synchronous_standby_names: server.names.text.clone(),
                 standbys: server
                     .senders
                     .iter()
-                    .map(|sender| self.seen(node, sender))
+                    .map(|sender| self.replication_row(node, sender))
                     .collect(),
                 read_only: false,
             }),
@@ -67,11 +67,11 @@ impl World {
             control: server.data.map(|data| ControlFile {
                 system_id: SYSTEM,
                 state: data.state,
-                checkpoint: Lsn(data.place.lsn),
-                redo: Lsn(data.place.lsn),
+                checkpoint: Lsn(data.position.lsn),
+                redo: Lsn(data.position.lsn),
                 timeline: TimelineId(data.control_timeline),
                 min_recovery: Lsn(0),
-                min_recovery_timeline: TimelineId(self.wal.timeline(data.place.branch)),
+                min_recovery_timeline: TimelineId(self.wal.timeline(data.position.branch)),
                 checksums: true,
             }),
             version_num: 150_018,
@@ -79,11 +79,11 @@ impl World {
             trouble: None,
             pending_restart: Vec::new(),
             without_effect: Vec::new(),
-            vitals: self.vitals(node),
+            vitals: self.probe_results(node),
             data: server.data.map(|data| data.id),
             strayed: server
                 .data
-                .filter(|data| data.strayed)
+                .filter(|data| data.diverged)
                 .map(|_| "it was written to without a grant".to_owned()),
             external_standby: false,
             slot_names: None,
@@ -103,26 +103,26 @@ impl World {
     }
 
     /// Returns the probe results. A hung server fails every probe; disk and connection failures are not simulated.
-    fn vitals(&self, node: usize) -> Vitals {
+    fn probe_results(&self, node: usize) -> ProbeResults {
         let server = &self.nodes[node].server;
-        let hangs = server.hung_until > self.now && !matches!(server.run, Run::Down | Run::Starting);
+        let hangs = server.hung_until > self.now && !matches!(server.run, RunState::Down | RunState::Starting);
         if !hangs {
-            return Vitals::default();
+            return ProbeResults::default();
         }
-        let pulse = Pulse {
+        let probe = ProbeStatus {
             silent_ms: (self.now - server.hung_since) / MS,
             why: "no answer".to_owned(),
         };
-        Vitals {
-            kept: pulse.clone(),
-            fresh: pulse,
-            ..Vitals::default()
+        ProbeResults {
+            kept: probe.clone(),
+            fresh: probe,
+            ..ProbeResults::default()
         }
     }
 
     /// Builds a row of `pg_stat_replication`. The mutant whose standby names lack the epoch sees the names that it
     /// expects.
-    fn seen(&self, node: usize, sender: &Sender) -> StandbyConnection {
+    fn replication_row(&self, node: usize, sender: &Sender) -> StandbyConnection {
         let mut application_name = sender.name.clone();
         if self.mutant == Some(Mutant::NameWithoutEpoch) {
             application_name = self.state(node).application_name(

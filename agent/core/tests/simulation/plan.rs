@@ -28,7 +28,7 @@ pub enum Fault {
     ApplyLag,
     ServerHang,
     Switchover,
-    FailoverOrder,
+    ManualFailover,
     Pause,
     Maintenance,
     Settings,
@@ -39,19 +39,19 @@ pub enum Fault {
     /// A wrong name or address routes standbys to any running primary.
     Misroute,
     /// A data directory is emptied, or swapped for an older copy.
-    Disk,
+    DiskLoss,
     /// A standby is promoted manually, bypassing the agents.
-    ByHand,
+    ManualPromotion,
     /// The next lease holder crashes after its grant.
-    Doomed,
+    NewHolderCrash,
     /// The primary's machine fails and stays down for a long time.
-    Silence,
+    PrimaryHostDown,
     /// The primary's server does not exit when killed.
-    Unending,
+    Unkillable,
     /// A node gets another address.
-    Moved,
+    AddressChange,
     /// A standby gets no WAL for a while.
-    Starved,
+    WalStarvation,
     /// Every server is restarted, one after the other.
     RollingRestart,
     /// The operator excludes a node from automatic promotion, or makes it eligible again.
@@ -81,7 +81,7 @@ impl Fault {
         Fault::ApplyLag,
         Fault::ServerHang,
         Fault::Switchover,
-        Fault::FailoverOrder,
+        Fault::ManualFailover,
         Fault::Pause,
         Fault::Maintenance,
         Fault::Settings,
@@ -102,39 +102,39 @@ impl Fault {
 
     /// Faults that affect the basis of the gate's evidence: disks, timelines, processes and names.
     const DEEP: [Fault; 7] = [
-        Fault::Disk,
-        Fault::ByHand,
-        Fault::Doomed,
-        Fault::Silence,
-        Fault::Unending,
-        Fault::Moved,
-        Fault::Starved,
+        Fault::DiskLoss,
+        Fault::ManualPromotion,
+        Fault::NewHolderCrash,
+        Fault::PrimaryHostDown,
+        Fault::Unkillable,
+        Fault::AddressChange,
+        Fault::WalStarvation,
     ];
 
     const DEEP_THEMES: [&'static [Fault]; 7] = [
-        &[Fault::Disk, Fault::NodeCrash, Fault::Silence, Fault::Starved],
-        &[Fault::ByHand, Fault::NodeCrash, Fault::Silence, Fault::AgentCrash],
+        &[Fault::DiskLoss, Fault::NodeCrash, Fault::PrimaryHostDown, Fault::WalStarvation],
+        &[Fault::ManualPromotion, Fault::NodeCrash, Fault::PrimaryHostDown, Fault::AgentCrash],
         &[
-            Fault::ByHand,
-            Fault::Disk,
+            Fault::ManualPromotion,
+            Fault::DiskLoss,
             Fault::Isolate,
             Fault::Misroute,
             Fault::NodeCrash,
         ],
-        &[Fault::Doomed, Fault::NodeCrash, Fault::Silence, Fault::Switchover],
+        &[Fault::NewHolderCrash, Fault::NodeCrash, Fault::PrimaryHostDown, Fault::Switchover],
         &[
-            Fault::Silence,
-            Fault::Starved,
+            Fault::PrimaryHostDown,
+            Fault::WalStarvation,
             Fault::CutLink,
             Fault::LeaderChange,
         ],
         &[
-            Fault::Unending,
-            Fault::Unending,
+            Fault::Unkillable,
+            Fault::Unkillable,
             Fault::AgentCrash,
             Fault::CutLink,
         ],
-        &[Fault::Moved, Fault::Moved, Fault::NodeCrash, Fault::AgentCrash],
+        &[Fault::AddressChange, Fault::AddressChange, Fault::NodeCrash, Fault::AgentCrash],
     ];
 
     /// Fault mixes that each target one part of the protocol.
@@ -176,7 +176,7 @@ impl Fault {
             Fault::AgentFreeze,
             Fault::AgentCrash,
             Fault::CutLink,
-            Fault::FailoverOrder,
+            Fault::ManualFailover,
         ],
         &[
             Fault::AgentCrash,
@@ -201,11 +201,11 @@ pub struct Plan {
     pub settings: Settings,
     pub faults: Vec<Fault>,
     /// The earliest time of a fault.
-    pub quiet: Time,
+    pub faults_from: Time,
     /// The latest time of a fault.
-    pub horizon: Time,
+    pub faults_until: Time,
     /// The mean interval between faults.
-    pub pause: Time,
+    pub fault_interval: Time,
     /// Each node has a guard, which keeps working if its agent fails.
     pub guards: bool,
     /// Guards freeze a server before they kill it.
@@ -213,12 +213,12 @@ pub struct Plan {
     /// The machines are fast, so all operations are short.
     pub quick: bool,
     /// The probability that an epoch change triggers an extra fault, per thousand.
-    pub at_grants: u64,
+    pub grant_fault_permille: u64,
     pub raw_ppm: Vec<i64>,
     /// Time between two commits.
     pub commit_every: Time,
     /// For each node, whether its agent initially runs the previous version.
-    pub old: Vec<bool>,
+    pub old_version: Vec<bool>,
     /// The cluster has a repository, from which nodes restore their data.
     pub repository: bool,
     pub longest_copy: Time,
@@ -234,7 +234,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn of(rng: &mut Rng, mutant: Option<Mutant>) -> Plan {
+    pub fn draw(rng: &mut Rng, mutant: Option<Mutant>) -> Plan {
         let (data, witnesses, voters) = match rng.below(10) {
             0..=5 => (3, 0, 3),
             6 => (2, 1, 3),
@@ -287,8 +287,8 @@ impl Plan {
             4..=6 => faults.extend(Fault::DEEP.into_iter().filter(|_| rng.chance(400))),
             _ => faults = rng.pick(&Fault::DEEP_THEMES).to_vec(),
         }
-        if let Some(trouble) = mutant.and_then(Mutant::trouble) {
-            faults = trouble.to_vec();
+        if let Some(fault_mix) = mutant.and_then(Mutant::fault_mix) {
+            faults = fault_mix.to_vec();
         }
         let nodes = kinds.len();
         Plan {
@@ -296,16 +296,16 @@ impl Plan {
             voters,
             settings,
             faults,
-            quiet: if rng.chance(100) { 0 } else { 3_000 * MS },
-            horizon: rng.between(6_000, 14_000) * MS,
-            pause: *rng.pick(&[150, 400, 1_000, 2_000]) * MS,
-            at_grants: *rng.pick(&[0, 300, 900]),
+            faults_from: if rng.chance(100) { 0 } else { 3_000 * MS },
+            faults_until: rng.between(6_000, 14_000) * MS,
+            fault_interval: *rng.pick(&[150, 400, 1_000, 2_000]) * MS,
+            grant_fault_permille: *rng.pick(&[0, 300, 900]),
             guards: rng.chance(600),
             suspends: matches!(mutant, Some(Mutant::ThawedByAProbe | Mutant::FailedFreezeIgnored)),
             quick: rng.chance(300),
             raw_ppm: (0..nodes).map(|_| *rng.pick(&[-1_000, 0, 1_000])).collect(),
             commit_every: *rng.pick(&[10, 25, 60]) * MS,
-            old: match rng.chance(150) {
+            old_version: match rng.chance(150) {
                 true => (0..nodes).map(|_| rng.chance(700)).collect(),
                 false => vec![false; nodes],
             },
@@ -350,16 +350,16 @@ impl Plan {
                 ..Settings::default()
             },
             faults: Vec::new(),
-            quiet: 0,
-            horizon: 0,
-            pause: 0,
+            faults_from: 0,
+            faults_until: 0,
+            fault_interval: 0,
             guards: true,
             suspends: true,
             quick: false,
-            at_grants: 0,
+            grant_fault_permille: 0,
             raw_ppm: vec![0; nodes],
             commit_every: 60 * MS,
-            old: vec![false; nodes],
+            old_version: vec![false; nodes],
             repository: false,
             longest_copy: 800 * MS,
             tags: vec![BTreeMap::new(); nodes],
@@ -394,7 +394,7 @@ fn tightest_timing(lease_ms: u64, fence_ms: u64) -> Timing {
         promise_ms: lease_ms + fence_ms,
         clock_error_ppm: 1_000,
     };
-    while !timing.is_sound() {
+    while !timing.is_valid() {
         timing.promise_ms += 1;
     }
     timing

@@ -6,7 +6,7 @@ use crate::mutants::Mutant;
 use crate::raft::{id, index};
 use crate::replay::Backlog;
 use crate::tasks::Defect;
-use crate::wal::Place;
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::Replica;
 use agent_core::decide::node::Conf;
@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Run {
+pub enum RunState {
     Down,
     Starting,
     Standby,
@@ -27,7 +27,7 @@ pub enum Run {
     /// A clean shutdown is in progress.
     Stopping,
     /// The server was killed, but some processes have not exited. They do not respond.
-    Ending,
+    Exiting,
 }
 
 /// A parsed `synchronous_standby_names`.
@@ -39,7 +39,7 @@ pub struct SyncNames {
 }
 
 impl SyncNames {
-    pub fn read(text: &str) -> SyncNames {
+    pub fn parse(text: &str) -> SyncNames {
         let names = text.split('"').skip(1).step_by(2).map(str::to_owned).collect();
         let k = text.strip_prefix("ANY ").and_then(|rest| rest.split(' ').next());
         SyncNames {
@@ -51,7 +51,7 @@ impl SyncNames {
 }
 
 /// The include file's upstream and `synchronous_standby_names`.
-type File = (Option<(usize, Upstream)>, Rc<SyncNames>);
+type IncludeFile = (Option<(usize, Upstream)>, Rc<SyncNames>);
 
 /// The other settings in the include file.
 #[derive(Debug, Clone, Default)]
@@ -90,48 +90,48 @@ impl Sender {
 pub struct Receiver {
     pub conn: u64,
     pub upstream: usize,
-    pub upstream_life: u64,
+    pub upstream_incarnation: u64,
     pub name: String,
     pub broken_since: Option<Time>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Who {
+pub enum CommitOrigin {
     Client,
     /// The first commit of an epoch.
-    Row(Epoch),
+    FirstOfEpoch(Epoch),
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct Commit {
-    pub place: Place,
-    pub who: Who,
+    pub position: WalPoint,
+    pub origin: CommitOrigin,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct Data {
     pub id: DataId,
-    pub place: Place,
+    pub position: WalPoint,
     pub control_timeline: u32,
     pub state: ControlState,
     /// The highest timeline known to this data directory, whichever server created it.
-    pub newest: u32,
+    pub newest_timeline: u32,
     /// A copy that no server has recovered yet.
     pub unrecovered: bool,
     /// The directory is marked as diverged, because it was written without a grant.
-    pub strayed: bool,
+    pub diverged: bool,
 }
 
 #[derive(Debug)]
 pub struct Server {
     /// Incremented whenever the server's processes start or exit.
-    pub life: u64,
-    pub run: Run,
+    pub incarnation: u64,
+    pub run: RunState,
     pub data: Option<Data>,
     pub upstream: Option<(usize, Upstream)>,
     pub names: Rc<SyncNames>,
     /// The contents of the include file.
-    file: Option<File>,
+    file: Option<IncludeFile>,
     file_options: Options,
     pub options: Options,
     pub backlog: Backlog,
@@ -145,13 +145,13 @@ pub struct Server {
     /// The epoch in which the server was promoted.
     pub epoch: Epoch,
     /// When the server was promoted manually, without a grant.
-    pub by_hand: Option<Time>,
+    pub manually_promoted_at: Option<Time>,
     /// The server was killed but keeps serving, at most until this clock reading.
     pub serves_until: Option<ClockReading>,
     pub hung_since: Time,
     pub hung_until: Time,
     /// Only the postmaster is dead. The sessions continue until this time.
-    pub headless_until: Option<Time>,
+    pub orphaned_until: Option<Time>,
 }
 
 /// An event inside a server.
@@ -163,18 +163,18 @@ pub enum Step {
         timeline: TimelineId,
     },
     Checkpointed,
-    Beat,
+    Tick,
     /// The postmaster has reloaded its configuration.
     Reloaded,
-    SenderReads {
+    SenderReloads {
         conn: u64,
     },
-    CheckpointerReads,
-    HeadlessEnds,
+    CheckpointerReloads,
+    OrphansExit,
     /// The lease of a server that survived a kill may have expired.
-    FallsSilent,
+    StopsResponding,
     /// The server's last process exits.
-    EndsAtLast,
+    LastProcessExits,
     /// A clean shutdown completes, even if the agent that requested it has died.
     Stopped {
         epoch: Epoch,
@@ -183,16 +183,16 @@ pub enum Step {
 
 /// The system identifier used in every run.
 pub const SYSTEM: SystemId = SystemId(7_000_000_000_000_000_001);
-const RECORD: u64 = 100;
+const RECORD_BYTES: u64 = 100;
 
 impl Server {
     pub fn new() -> Server {
         Server {
-            life: 0,
-            run: Run::Down,
+            incarnation: 0,
+            run: RunState::Down,
             data: None,
             upstream: None,
-            names: Rc::new(SyncNames::read("")),
+            names: Rc::new(SyncNames::parse("")),
             file: None,
             file_options: Options::default(),
             options: Options::default(),
@@ -204,16 +204,16 @@ impl Server {
             released: 0,
             waiting: VecDeque::new(),
             epoch: Epoch(0),
-            by_hand: None,
+            manually_promoted_at: None,
             serves_until: None,
             hung_since: 0,
             hung_until: 0,
-            headless_until: None,
+            orphaned_until: None,
         }
     }
 
-    pub fn place(&self) -> Option<Place> {
-        self.data.map(|data| data.place)
+    pub fn position(&self) -> Option<WalPoint> {
+        self.data.map(|data| data.position)
     }
 
     /// A change of `primary_conninfo` restarts the WAL receiver.
@@ -226,7 +226,7 @@ impl Server {
     }
 
     pub fn writable(&self) -> bool {
-        self.run == Run::Primary || self.headless_until.is_some()
+        self.run == RunState::Primary || self.orphaned_until.is_some()
     }
 }
 
@@ -245,14 +245,14 @@ impl World {
             apply_delay: conf.apply_delay_ms * MS,
             refuses_clients: conf.refuse_clients
                 && (self.plan.defect != Some(Defect::PromotionAdmitsClients)
-                    || self.nodes[node].server.run == Run::Primary),
+                    || self.nodes[node].server.run == RunState::Primary),
             password: self.state(node).secrets.replication_password.clone(),
             source: conf.upstream.clone().filter(|upstream| upstream.outside),
         }
     }
 
     fn names_of(&self, conf: &Conf) -> SyncNames {
-        let mut names = SyncNames::read(&conf.synchronous_standby_names);
+        let mut names = SyncNames::parse(&conf.synchronous_standby_names);
         match self.mutant {
             Some(Mutant::NameWithoutEpoch) => {
                 for name in &mut names.names {
@@ -260,7 +260,7 @@ impl World {
                 }
             }
             Some(Mutant::StandbyWithoutRule) if names.text.contains("no_such_standby") => {
-                names = SyncNames::read("");
+                names = SyncNames::parse("");
             }
             _ => {}
         }
@@ -276,15 +276,15 @@ impl World {
         }
         let upstream = self.upstream_of(conf);
         let names = Rc::new(self.names_of(conf));
-        let delay = self.takes(30 * MS, 400 * MS);
+        let delay = self.draw_duration(30 * MS, 400 * MS);
         let options = self.options_of(node, conf);
         self.advance_replay(node);
         let server = &mut self.nodes[node].server;
-        if server.data.is_none() || server.run != Run::Down || server.headless_until.is_some() {
+        if server.data.is_none() || server.run != RunState::Down || server.orphaned_until.is_some() {
             return;
         }
-        server.life += 1;
-        server.run = Run::Starting;
+        server.incarnation += 1;
+        server.run = RunState::Starting;
         server.file_options = options.clone();
         server.options = options;
         server.file = Some((upstream.clone(), names.clone()));
@@ -304,7 +304,7 @@ impl World {
     pub fn reload_server(&mut self, node: usize, conf: &Conf) -> Time {
         self.nodes[node].server.file = Some((self.upstream_of(conf), Rc::new(self.names_of(conf))));
         self.nodes[node].server.file_options = self.options_of(node, conf);
-        let delay = self.takes(MS, 20 * MS);
+        let delay = self.draw_duration(MS, 20 * MS);
         self.server_after(node, delay, Step::Reloaded);
         delay
     }
@@ -312,65 +312,65 @@ impl World {
     /// Kills all of the server's processes immediately.
     pub fn kill_server(&mut self, node: usize) {
         let server = &mut self.nodes[node].server;
-        if server.run == Run::Down && server.headless_until.is_none() {
+        if server.run == RunState::Down && server.orphaned_until.is_none() {
             return;
         }
-        server.life += 1;
-        server.run = Run::Down;
+        server.incarnation += 1;
+        server.run = RunState::Down;
         server.senders.clear();
         server.streams_from_source = false;
         server.receiver = None;
         server.waiting.clear();
-        server.headless_until = None;
-        server.by_hand = None;
+        server.orphaned_until = None;
+        server.manually_promoted_at = None;
         server.serves_until = None;
         server.hung_until = 0;
         self.nodes[node].unguarded = false;
         self.continue_server(node);
-        self.note(|| format!("n{} server dead", node + 1));
+        self.trace(|| format!("n{} server dead", node + 1));
     }
 
     /// Kills only the postmaster, which is not a valid fence.
     pub fn kill_postmaster(&mut self, node: usize) {
-        if self.nodes[node].server.run != Run::Primary {
+        if self.nodes[node].server.run != RunState::Primary {
             self.kill_server(node);
             return;
         }
         let until = self.now + 8_000 * MS;
         let server = &mut self.nodes[node].server;
-        server.run = Run::Down;
-        server.headless_until = Some(until);
-        self.server_after(node, 8_000 * MS, Step::HeadlessEnds);
+        server.run = RunState::Down;
+        server.orphaned_until = Some(until);
+        self.server_after(node, 8_000 * MS, Step::OrphansExit);
     }
 
     pub fn on_server(&mut self, node: usize, step: Step) {
         match step {
             Step::Started => {
-                self.nodes[node].server.run = Run::Standby;
-                self.server_after(node, 0, Step::Beat);
-                self.look_soon(node);
+                self.nodes[node].server.run = RunState::Standby;
+                self.server_after(node, 0, Step::Tick);
+                self.wake_node_loop(node);
             }
             Step::Promoted { epoch, timeline } => self.promoted(node, epoch, timeline),
             Step::Checkpointed => {
                 let server = &mut self.nodes[node].server;
                 if let Some(data) = &mut server.data {
-                    data.control_timeline = self.wal.timeline(data.place.branch);
+                    data.control_timeline = self.wal.timeline(data.position.branch);
                     data.state = ControlState::InProduction;
                 }
             }
-            Step::Beat => self.beat(node),
+            Step::Tick => self.tick_server(node),
             Step::Reloaded => self.reloaded(node),
-            Step::SenderReads { conn } => {
+            Step::SenderReloads { conn } => {
                 if let Some(sender) = self.nodes[node]
                     .server
                     .senders
                     .iter_mut()
                     .find(|s| s.conn == conn)
                 {
-                    sender.reread();
+                    sender.reload();
                 }
             }
-            Step::CheckpointerReads => {
+            Step::CheckpointerReloads => {
                 let server = &mut self.nodes[node].server;
                 server.commits_wait = !server.names.names.is_empty();
                 if !server.commits_wait {
@@ -381,41 +381,41 @@ impl World {
                     }
                 }
             }
-            Step::HeadlessEnds | Step::EndsAtLast => self.kill_server(node),
-            Step::FallsSilent => self.falls_silent(node),
+            Step::OrphansExit | Step::LastProcessExits => self.kill_server(node),
+            Step::StopsResponding => self.stop_responding_at_deadline(node),
             Step::Stopped { epoch } => self.shut_down(node, epoch),
         }
     }
 
     fn promoted(&mut self, node: usize, epoch: Epoch, timeline: TimelineId) {
         let server = &self.nodes[node].server;
-        let (Run::Standby, Some(data)) = (server.run, server.data) else {
+        let (RunState::Standby, Some(data)) = (server.run, server.data) else {
             return;
         };
         if self.damage_unreplayed_wal(node) {
             return;
         }
-        let branch = self.wal.begin(timeline.0, Some(data.place));
-        let place = Place {
+        let branch = self.wal.begin(timeline.0, Some(data.position));
+        let position = WalPoint {
             branch,
-            lsn: data.place.lsn + RECORD,
+            lsn: data.position.lsn + RECORD_BYTES,
         };
         let server = &mut self.nodes[node].server;
-        server.run = Run::Primary;
+        server.run = RunState::Primary;
         server.epoch = epoch;
         server.backlog = Backlog::default();
         server.receiver = None;
         server.data = Some(Data {
-            place,
-            newest: timeline.0,
+            position,
+            newest_timeline: timeline.0,
             state: ControlState::InProduction,
             ..data
         });
-        self.note(|| format!("n{} writable under epoch {epoch} at {place:?}", node + 1));
-        let delay = self.takes(5 * MS, 300 * MS);
+        self.trace(|| format!("n{} writable under epoch {epoch} at {position:?}", node + 1));
+        let delay = self.draw_duration(5 * MS, 300 * MS);
         self.server_after(node, delay, Step::Checkpointed);
-        self.check_promotion(node, epoch, place);
-        self.look_soon(node);
+        self.check_promotion(node, epoch, position);
+        self.wake_node_loop(node);
     }
 
     fn reloaded(&mut self, node: usize) {
@@ -443,17 +443,17 @@ impl World {
             conns.push(sender.conn);
         }
         for conn in conns {
-            let delay = self.takes(0, 300 * MS);
-            self.server_after(node, delay, Step::SenderReads { conn });
+            let delay = self.draw_duration(0, 300 * MS);
+            self.server_after(node, delay, Step::SenderReloads { conn });
         }
-        let delay = self.takes(0, 500 * MS);
-        self.server_after(node, delay, Step::CheckpointerReads);
+        let delay = self.draw_duration(0, 500 * MS);
+        self.server_after(node, delay, Step::CheckpointerReloads);
     }
 
     /// Writes one commit. Its session waits for standbys if the synchronous rule requires that.
-    pub fn commit(&mut self, node: usize, size: u64, who: Who) -> Option<Place> {
+    pub fn commit(&mut self, node: usize, size: u64, origin: CommitOrigin) -> Option<WalPoint> {
         let now = self.now;
-        if self.nodes[node].suspended || self.nodes[node].halted.is_some() {
+        if self.nodes[node].host_frozen || self.nodes[node].halted.is_some() {
             return None;
         }
         let server = &mut self.nodes[node].server;
@@ -461,43 +461,43 @@ impl World {
             return None;
         }
         let data = server.data.as_mut()?;
-        data.place.lsn += size.max(1);
+        data.position.lsn += size.max(1);
         let commit = Commit {
-            place: data.place,
-            who,
+            position: data.position,
+            origin,
         };
-        if !server.commits_wait || commit.place.lsn <= server.released {
+        if !server.commits_wait || commit.position.lsn <= server.released {
             self.acknowledge(node, commit);
         } else {
             server.waiting.push_back(commit);
         }
-        self.ship(node);
-        Some(commit.place)
+        self.send_wal(node);
+        Some(commit.position)
     }
 
     /// Writes a commit with `synchronous_commit = local`.
-    pub fn commit_locally(&mut self, node: usize) -> Place {
+    pub fn commit_locally(&mut self, node: usize) -> WalPoint {
         let data = self.nodes[node].server.data.as_mut().expect("a primary has data");
-        data.place.lsn += RECORD;
-        let place = data.place;
-        self.ship(node);
-        place
+        data.position.lsn += RECORD_BYTES;
+        let position = data.position;
+        self.send_wal(node);
+        position
     }
 
     /// Acknowledges a commit to its session.
     pub fn acknowledge(&mut self, node: usize, commit: Commit) {
         self.check_acknowledged(node, commit);
-        if let Who::Row(epoch) = commit.who {
-            self.first_row_acknowledged(node, epoch, commit.place);
+        if let CommitOrigin::FirstOfEpoch(epoch) = commit.origin {
+            self.schedule_first_commit_ack(node, epoch, commit.position);
         }
     }
 
     /// Returns the data directories that contain a commit, including lost ones, for the invariant checks.
-    pub fn holders_of(&self, commit: Place) -> Vec<Replica> {
-        let there = (0..self.nodes.len()).filter_map(|node| Some((node, self.nodes[node].server.data?)));
-        there
-            .chain(self.lost.iter().copied())
-            .filter(|(_, data)| self.wal.contains(data.place, commit))
+    pub fn replicas_with(&self, commit: WalPoint) -> Vec<Replica> {
+        let existing = (0..self.nodes.len()).filter_map(|node| Some((node, self.nodes[node].server.data?)));
+        existing
+            .chain(self.lost_data.iter().copied())
+            .filter(|(_, data)| self.wal.contains(data.position, commit))
             .map(|(node, data)| Replica {
                 node: id(node),
                 data: Some(data.id),
@@ -507,7 +507,7 @@ impl World {
 }
 
 impl Sender {
-    pub fn reread(&mut self) {
+    pub fn reload(&mut self) {
         if let Some((_, conf)) = self.pending.take() {
             self.conf = conf;
         }

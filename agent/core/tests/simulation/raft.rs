@@ -3,7 +3,7 @@
 
 use crate::clock::{MS, Time};
 use crate::event::{Event, Msg};
-use crate::faults::Trouble;
+use crate::faults::FaultEvent;
 use crate::mutants::Mutant;
 use crate::world::World;
 use agent_core::cluster::{Applied, ClusterState, Command, Rejected};
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The maximum time for which a deposed leader still believes that it leads.
-const BELIEVES: Time = 500 * MS;
+const MAX_STALE_LEADERSHIP: Time = 500 * MS;
 
 #[derive(Debug)]
 pub struct Raft {
@@ -27,7 +27,7 @@ pub struct Raft {
     /// When the leader lost contact with a majority.
     lost_since: Option<Time>,
     /// How long the leader must be without a majority before another is elected.
-    patience: Time,
+    election_timeout: Time,
     /// Deposed leaders, each with the time at which it will notice.
     pub stale: Vec<(usize, Time)>,
 }
@@ -41,7 +41,7 @@ impl Raft {
             leader: None,
             term: 0,
             lost_since: Some(0),
-            patience: 0,
+            election_timeout: 0,
             stale: Vec::new(),
         }
     }
@@ -78,19 +78,19 @@ pub enum RaftEvent {
 
 impl World {
     pub fn reaches_majority(&self, leader: usize) -> bool {
-        let well = |node: usize| self.nodes[node].agent.is_some() && !self.nodes[node].frozen;
-        well(leader)
+        let is_running = |node: usize| self.nodes[node].agent.is_some() && !self.nodes[node].frozen;
+        is_running(leader)
             && self.raft.membership.iter().all(|set| {
                 let reached = set.iter().filter(|id| {
                     let node = index(**id);
-                    node == leader || (well(node) && self.net.reaches(leader, node, self.now))
+                    node == leader || (is_running(node) && self.net.reaches(leader, node, self.now))
                 });
                 reached.count() * 2 > set.len()
             })
     }
 
     /// Returns whether `node` believes that it is the leader.
-    pub fn believes_to_lead(&self, node: usize) -> bool {
+    pub fn believes_is_leader(&self, node: usize) -> bool {
         self.raft.leader == Some(node)
             || self
                 .raft
@@ -146,10 +146,10 @@ impl World {
             _ => {}
         }
         let since = *self.raft.lost_since.get_or_insert(now);
-        if self.raft.patience == 0 {
-            self.raft.patience = self.rng.between(150, 600) * MS;
+        if self.raft.election_timeout == 0 {
+            self.raft.election_timeout = self.rng.between(150, 600) * MS;
         }
-        if now - since < self.raft.patience {
+        if now - since < self.raft.election_timeout {
             return;
         }
         self.elect();
@@ -161,34 +161,34 @@ impl World {
 
     /// Elects a leader, if any voter reaches a majority.
     pub fn elect(&mut self) {
-        let able: Vec<usize> = (0..self.nodes.len())
+        let candidates: Vec<usize> = (0..self.nodes.len())
             .filter(|node| self.is_voter(*node) && self.reaches_majority(*node))
             .collect();
-        if able.is_empty() {
+        if candidates.is_empty() {
             return;
         }
-        let leader = *self.rng.pick(&able);
+        let leader = *self.rng.pick(&candidates);
         if let Some(old) = self.raft.leader
             && old != leader
             && self.nodes[old].agent.is_some()
         {
-            let until = self.now + self.rng.below(BELIEVES);
+            let until = self.now + self.rng.below(MAX_STALE_LEADERSHIP);
             self.raft.stale.push((old, until));
         }
         self.raft.leader = Some(leader);
         self.raft.term += 1;
         self.raft.lost_since = None;
-        self.raft.patience = 0;
+        self.raft.election_timeout = 0;
         // A coordinator acts only after it has applied all entries committed before its term.
         let last = self.raft.last_index();
-        self.note(|| format!("n{} leads term {}", leader + 1, 0));
+        self.trace(|| format!("n{} leads term {}", leader + 1, 0));
         self.apply_up_to(leader, last);
-        self.look_soon(leader);
+        self.wake_node_loop(leader);
     }
 
     /// Sends a proposal to the leader.
     pub fn send_proposal(&mut self, from: usize, ticket: u64, command: Command) {
-        let to = if self.believes_to_lead(from) {
+        let to = if self.believes_is_leader(from) {
             Some(from)
         } else {
             self.raft.leader
@@ -206,7 +206,7 @@ impl World {
     }
 
     /// Accepts a proposal on node `at`, if that node is the leader.
-    pub fn take_proposal(&mut self, at: usize, from: usize, ticket: u64, command: Box<Command>) {
+    pub fn accept_proposal(&mut self, at: usize, from: usize, ticket: u64, command: Box<Command>) {
         if self.raft.leader != Some(at) || !self.reaches_majority(at) {
             return;
         }
@@ -234,14 +234,14 @@ impl World {
             return;
         }
         // The next leader may or may not have received the entry.
-        let overtaken = self.raft.term != term;
-        if overtaken && self.rng.chance(600) {
+        let term_changed = self.raft.term != term;
+        if term_changed && self.rng.chance(600) {
             return;
         }
         let Some(accepted) = self.commit_step(from, command) else {
             return;
         };
-        if !overtaken {
+        if !term_changed {
             self.send(leader, from, Msg::Proposed { ticket, accepted });
         }
     }
@@ -254,22 +254,22 @@ impl World {
         if self.mutant.is_some() {
             Mutant::after_apply(self.mutant, &before, &command, &mut state, outcome.is_ok());
         }
-        self.note(|| format!("entry {}: {command:?} -> {outcome:?}", self.raft.states.len()));
+        self.trace(|| format!("entry {}: {command:?} -> {outcome:?}", self.raft.states.len()));
         if self.rng.chance(20) {
-            self.check_replay(&command, &state);
+            self.check_idempotent(&command, &state);
         }
         state.events.clear();
         self.check_entry(&before, &command, &state, outcome.is_ok());
         self.procedure_entry(&before, &state);
-        if needs_the_new_version(&command) {
+        if requires_new_version(&command) {
             self.raft.new_entries.push(self.raft.states.len());
         }
         if state.epoch != before.epoch {
-            self.doom_follows(&command);
+            self.schedule_holder_crash(&command);
         }
-        if state.epoch != before.epoch && self.rng.chance(self.plan.at_grants) {
+        if state.epoch != before.epoch && self.rng.chance(self.plan.grant_fault_permille) {
             let delay = self.rng.mostly_short(0, 500 * MS);
-            self.after(delay, Event::Trouble(Trouble::Extra));
+            self.after(delay, Event::Fault(FaultEvent::Extra));
         }
         self.push(state);
         outcome
@@ -279,10 +279,10 @@ impl World {
         let version = self.raft.states.len() as u64;
         let mut state = (**self.raft.newest()).clone();
         state.apply_voters(version, sets);
-        if self.mutant == Some(Mutant::OldVotersDroppedAtOnce) {
-            state.voters.settle(version);
+        if self.mutant == Some(Mutant::OldVotersDroppedEarly) {
+            state.voters.drop_old_sets(version);
         }
-        self.note(|| format!("entry {version}: voters {sets:?}"));
+        self.trace(|| format!("entry {version}: voters {sets:?}"));
         self.raft.membership = sets.to_vec();
         self.push(state);
     }
@@ -318,7 +318,7 @@ impl World {
     }
 
     /// Completes a voter change whose leader failed midway.
-    pub fn finish_voters(&mut self) {
+    pub fn finish_voter_change(&mut self) {
         if self.raft.membership.len() > 1
             && self
                 .raft
@@ -331,7 +331,7 @@ impl World {
     }
 
     /// Appends the bootstrap entries: the voters and the cluster.
-    pub fn found(&mut self, command: &Command) {
+    pub fn bootstrap(&mut self, command: &Command) {
         let voters = self.raft.membership.clone();
         self.append_membership(&voters);
         let outcome = self.append(command);
@@ -340,11 +340,11 @@ impl World {
 }
 
 /// Returns whether the previous version would reject or misinterpret `command`.
-fn needs_the_new_version(command: &Command) -> bool {
+fn requires_new_version(command: &Command) -> bool {
     match command {
         Command::RaiseLevel { .. } => true,
-        Command::ChangeEpoch(change) => change.decided.is_some() || change.sync.names_data(),
-        Command::SyncBegin { rule, .. } | Command::SyncDone { rule, .. } => rule.names_data(),
+        Command::ChangeEpoch(change) => change.decided.is_some() || change.sync.has_data_ids(),
+        Command::SyncBegin { rule, .. } | Command::SyncDone { rule, .. } => rule.has_data_ids(),
         _ => false,
     }
 }

@@ -26,8 +26,8 @@ impl World {
         }
         self.advance_replay(node);
         let server = &mut self.nodes[node].server;
-        if let Some(place) = server.place() {
-            server.backlog.pieces.push_back((self.now, place.lsn));
+        if let Some(point) = server.position() {
+            server.backlog.pieces.push_back((self.now, point.lsn));
         }
     }
 
@@ -51,7 +51,7 @@ impl World {
     /// The result of `pg_last_wal_replay_lsn()`.
     pub fn replay_lsn(&self, node: usize) -> u64 {
         let server = &self.nodes[node].server;
-        let received = server.place().map_or(0, |place| place.lsn);
+        let received = server.position().map_or(0, |point| point.lsn);
         let next = server.backlog.pieces.get(self.replayed_pieces(node));
         next.map_or(received, |(_, lsn)| received.min(*lsn))
     }

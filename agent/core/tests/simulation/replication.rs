@@ -2,18 +2,18 @@
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
-use crate::postgres::{Data, Receiver, Run, Sender, Step};
-use crate::wal::Place;
+use crate::postgres::{Data, Receiver, RunState, Sender, Step};
+use crate::wal::WalPoint;
 use crate::world::World;
 
-const CONNECTION_LIVES: Time = 1_500 * MS;
+const CONNECTION_TIMEOUT: Time = 1_500 * MS;
 
 impl World {
     /// Runs a server's periodic work: connects to its upstream, drops dead connections and resends WAL.
-    pub fn beat(&mut self, node: usize) {
-        self.server_after(node, 100 * MS, Step::Beat);
-        if self.nodes[node].server.run == Run::Standby {
-            self.beat_standby(node);
+    pub fn tick_server(&mut self, node: usize) {
+        self.server_after(node, 100 * MS, Step::Tick);
+        if self.nodes[node].server.run == RunState::Standby {
+            self.tick_standby(node);
         }
         let server = &mut self.nodes[node].server;
         if server.senders.is_empty() {
@@ -31,7 +31,7 @@ impl World {
                     .receiver
                     .as_ref()
                     .is_some_and(|r| r.conn == sender.conn);
-                !alive && (self.net.both(node, sender.node) || now > sender.last_arrival + CONNECTION_LIVES)
+                !alive && (self.net.is_connected(node, sender.node) || now > sender.last_arrival + CONNECTION_TIMEOUT)
             })
             .map(|sender| sender.conn)
             .collect();
@@ -39,26 +39,26 @@ impl World {
             .server
             .senders
             .retain(|sender| !dead.contains(&sender.conn));
-        self.ship(node);
+        self.send_wal(node);
     }
 
-    fn beat_standby(&mut self, node: usize) {
+    fn tick_standby(&mut self, node: usize) {
         if self.nodes[node].server.options.source.is_some() {
             return self.stream_from_source_cluster(node);
         }
         let now = self.now;
         if let Some(receiver) = &self.nodes[node].server.receiver {
             let upstream = receiver.upstream;
-            let open = self.net.both(node, upstream);
+            let open = self.net.is_connected(node, upstream);
             let up = &self.nodes[upstream].server;
             let gone = open && !up.senders.iter().any(|sender| sender.conn == receiver.conn);
-            let (conn, life) = (receiver.conn, up.life == receiver.upstream_life);
+            let (conn, same_incarnation) = (receiver.conn, up.incarnation == receiver.upstream_incarnation);
             let receiver = self.nodes[node]
                 .server
                 .receiver
                 .as_mut()
                 .expect("looked at above");
-            if open && life {
+            if open && same_incarnation {
                 receiver.broken_since = None;
             } else {
                 receiver.broken_since.get_or_insert(now);
@@ -66,12 +66,12 @@ impl World {
             if gone
                 || receiver
                     .broken_since
-                    .is_some_and(|since| now - since > CONNECTION_LIVES)
+                    .is_some_and(|since| now - since > CONNECTION_TIMEOUT)
             {
                 self.nodes[node].server.receiver = None;
-                self.look_soon(node);
+                self.wake_node_loop(node);
             } else {
-                self.reply(node, conn);
+                self.send_feedback(node, conn);
             }
             return;
         }
@@ -81,47 +81,47 @@ impl World {
     fn connect(&mut self, node: usize) {
         let now = self.now;
         let server = &self.nodes[node].server;
-        let Some((upstream, how)) = server.upstream.clone() else {
+        let Some((upstream, conninfo)) = server.upstream.clone() else {
             return;
         };
-        let Some(own) = server.place() else { return };
+        let Some(local) = server.position() else { return };
         // PostgreSQL starts a WAL receiver only after it has replayed its local WAL.
         if !self.has_replayed_all(node) {
             return;
         }
         let upstream = if self.misrouted_until > now {
-            self.somewhere(node, upstream)
+            self.misrouted_upstream(node, upstream)
         } else {
             upstream
         };
         let up = &self.nodes[upstream].server;
         // A standby can cascade the WAL that it receives.
-        let passes_on =
-            up.run == Run::Standby && (up.receiver.is_some() || self.source_cluster_data().is_some());
-        if !(up.run == Run::Primary || passes_on)
+        let cascades =
+            up.run == RunState::Standby && (up.receiver.is_some() || self.source_cluster_data().is_some());
+        if !(up.run == RunState::Primary || cascades)
             || up.hung_until > now
             || !self.accepts_password(upstream, &self.nodes[node].server.options.password)
             // The previous connection still holds the replication slot.
             || up.senders.iter().any(|sender| sender.node == node)
-            || self.nodes[upstream].suspended
+            || self.nodes[upstream].host_frozen
             || self.nodes[upstream].halted.is_some()
             || !self.net.reaches(node, upstream, now)
         {
             return;
         }
-        let life = up.life;
-        let Some(there) = up.place() else { return };
-        if !self.wal.would_stream(there, own) {
+        let incarnation = up.incarnation;
+        let Some(remote) = up.position() else { return };
+        if !self.wal.would_stream(remote, local) {
             return;
         }
         // Two manually promoted servers may share a timeline number. A standby of one finds no valid record on the
         // other.
-        if self.wal.is_foreign(own) && self.wal.is_foreign(there) && !self.wal.contains(there, own) {
+        if self.wal.has_ungranted_wal(local) && self.wal.has_ungranted_wal(remote) && !self.wal.contains(remote, local) {
             return;
         }
-        if !self.wal.contains(there, own) {
+        if !self.wal.contains(remote, local) {
             self.violation(&format!(
-                "n{} at {own:?} streams from n{} at {there:?}: two histories under one timeline number",
+                "n{} at {local:?} streams from n{} at {remote:?}: two histories under one timeline number",
                 node + 1,
                 upstream + 1
             ));
@@ -131,30 +131,30 @@ impl World {
         self.nodes[node].server.receiver = Some(Receiver {
             conn,
             upstream,
-            upstream_life: life,
-            name: how.application_name.clone(),
+            upstream_incarnation: incarnation,
+            name: conninfo.application_name.clone(),
             broken_since: None,
         });
         let conf = self.nodes[upstream].server.names.clone();
         self.nodes[upstream].server.senders.push(Sender {
             conn,
             node,
-            name: how.application_name,
-            flush: own.lsn,
+            name: conninfo.application_name,
+            flush: local.lsn,
             sent: 0,
             last_arrival: now,
             conf,
             pending: None,
         });
-        self.ship(upstream);
-        self.look_soon(node);
-        self.look_soon(upstream);
+        self.send_wal(upstream);
+        self.wake_node_loop(node);
+        self.wake_node_loop(upstream);
     }
 
     /// Returns the server that a connection to `upstream` actually reaches while routing is faulty.
-    fn somewhere(&mut self, node: usize, upstream: usize) -> usize {
+    fn misrouted_upstream(&mut self, node: usize, upstream: usize) -> usize {
         let primaries: Vec<usize> = (0..self.nodes.len())
-            .filter(|other| *other != node && self.nodes[*other].server.run == Run::Primary)
+            .filter(|other| *other != node && self.nodes[*other].server.run == RunState::Primary)
             .collect();
         if primaries.is_empty() {
             upstream
@@ -163,30 +163,30 @@ impl World {
         }
     }
 
-    pub fn ship(&mut self, node: usize) {
-        let Some(place) = self.nodes[node].server.place() else {
+    pub fn send_wal(&mut self, node: usize) {
+        let Some(point) = self.nodes[node].server.position() else {
             return;
         };
         for at in 0..self.nodes[node].server.senders.len() {
             let to = self.nodes[node].server.senders[at].node;
             if self.nodes[to].starved_until > self.now
-                || !self.net.open(node, to)
-                || self.nodes[node].server.senders[at].sent >= place.lsn
+                || !self.net.is_open(node, to)
+                || self.nodes[node].server.senders[at].sent >= point.lsn
             {
                 continue;
             }
             let delay = self.net.delay(&mut self.rng);
             let sender = &mut self.nodes[node].server.senders[at];
-            sender.sent = place.lsn;
+            sender.sent = point.lsn;
             sender.last_arrival = (sender.last_arrival + 1).max(self.now + delay);
             let (conn, when) = (sender.conn, sender.last_arrival - self.now);
-            self.after(when, Event::Wal { to, conn, place });
+            self.after(when, Event::Wal { to, conn, place: point });
         }
     }
 
-    pub fn on_wal(&mut self, to: usize, conn: u64, place: Place) {
+    pub fn on_wal(&mut self, to: usize, conn: u64, point: WalPoint) {
         let server = &self.nodes[to].server;
-        if server.run != Run::Standby
+        if server.run != RunState::Standby
             || server
                 .receiver
                 .as_ref()
@@ -194,42 +194,42 @@ impl World {
         {
             return;
         }
-        if self.receive_wal(to, place) {
-            self.reply(to, conn);
+        if self.receive_wal(to, point) {
+            self.send_feedback(to, conn);
         }
     }
 
-    /// Flushes the WAL up to `place`. Returns whether any of it was new.
-    pub fn receive_wal(&mut self, node: usize, place: Place) -> bool {
-        let is_new = |data: &Data| data.place.branch != place.branch || data.place.lsn < place.lsn;
+    /// Flushes the WAL up to `point`. Returns whether any of it was new.
+    pub fn receive_wal(&mut self, node: usize, point: WalPoint) -> bool {
+        let is_new = |data: &Data| data.position.branch != point.branch || data.position.lsn < point.lsn;
         let Some(data) = self.nodes[node].server.data.filter(is_new) else {
             return false;
         };
         self.queue_for_replay(node);
-        let timeline = self.wal.timeline(place.branch);
+        let timeline = self.wal.timeline(point.branch);
         self.nodes[node].server.data = Some(Data {
-            place,
+            position: point,
             control_timeline: timeline,
-            newest: data.newest.max(timeline),
+            newest_timeline: data.newest_timeline.max(timeline),
             ..data
         });
         true
     }
 
     /// Sends the standby's flush position to its upstream.
-    fn reply(&mut self, node: usize, conn: u64) {
+    fn send_feedback(&mut self, node: usize, conn: u64) {
         let server = &self.nodes[node].server;
-        let (Some(receiver), Some(place)) = (&server.receiver, server.place()) else {
+        let (Some(receiver), Some(point)) = (&server.receiver, server.position()) else {
             return;
         };
         let upstream = receiver.upstream;
-        if !self.net.open(node, upstream) {
+        if !self.net.is_open(node, upstream) {
             return;
         }
         let disk = if self.nodes[node].slow_until > self.now {
             self.rng.between(5, 400) * MS
         } else {
-            self.takes(50, 3 * MS)
+            self.draw_duration(50, 3 * MS)
         };
         let delay = disk + self.net.delay(&mut self.rng);
         let sent = self.now + disk;
@@ -238,7 +238,7 @@ impl World {
             Event::Flushed {
                 to: upstream,
                 conn,
-                lsn: place.lsn,
+                lsn: point.lsn,
                 sent,
             },
         );
@@ -252,8 +252,8 @@ impl World {
         let sender = &mut server.senders[at];
         sender.flush = sender.flush.max(lsn);
         // A WAL sender reloads its configuration before it reads feedback that was sent after the signal.
-        if sender.pending.as_ref().is_some_and(|(told, _)| sent > *told) {
-            sender.reread();
+        if sender.pending.as_ref().is_some_and(|(signaled_at, _)| sent > *signaled_at) {
+            sender.reload();
         }
         let sender = &server.senders[at];
         if !sender.listed() {
@@ -272,7 +272,7 @@ impl World {
         flushed.sort_unstable_by(|a, b| b.cmp(a));
         server.released = server.released.max(flushed[k - 1]);
         while let Some(commit) = self.nodes[to].server.waiting.front().copied() {
-            if commit.place.lsn > self.nodes[to].server.released {
+            if commit.position.lsn > self.nodes[to].server.released {
                 break;
             }
             self.nodes[to].server.waiting.pop_front();

@@ -6,7 +6,7 @@ use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::shared::Shared;
-use agent_core::view::{HolderReport, NodeReport, Restarted};
+use agent_core::view::{HolderReport, NodeReport, RestartReport};
 use std::time::Duration;
 
 impl World {
@@ -27,7 +27,7 @@ impl World {
             left: agent
                 .holder
                 .as_ref()
-                .filter(|holder| holder.epoch() == state.epoch && holder.valid(reading))
+                .filter(|holder| holder.epoch() == state.epoch && holder.is_valid(reading))
                 .and_then(|holder| holder.deadline())
                 .map_or(Duration::ZERO, |deadline| reading.until_any(deadline)),
             gate_open: agent.memory.gate == Some(state.epoch),
@@ -36,7 +36,7 @@ impl World {
         let data = it.kind == agent_core::cluster::MemberKind::Data;
         NodeReport {
             node: id(node),
-            incarnation: it.life,
+            incarnation: it.incarnation,
             pg: data.then(|| self.observe(node)),
             voter: agent.voter.report(state.epoch.next(), reading),
             holder,
@@ -48,7 +48,7 @@ impl World {
             applied: agent.applied as u64,
             prepared_for: agent.memory.checkpoint_for.clone(),
             preparation: self.preparation(node),
-            restarted: agent.memory.restarted_for.clone().map(|order| Restarted {
+            restarted: agent.memory.restarted_for.clone().map(|order| RestartReport {
                 order,
                 held: None,
                 killed: false,
@@ -58,7 +58,7 @@ impl World {
             watchdog: None,
             fencing: None,
             archive: self.archive_report(node).filter(|_| data),
-            level: if it.old { 0 } else { FEATURE_LEVEL },
+            level: if it.runs_old_version { 0 } else { FEATURE_LEVEL },
             open_port: None,
             silences_ms: Vec::new(),
             progress: self.rotation_progress(node),
@@ -67,7 +67,7 @@ impl World {
     }
 
     pub fn on_report(&mut self, node: usize, mut report: Shared<NodeReport>) {
-        if self.mutant == Some(Mutant::LevelOfTheMostRises) {
+        if self.mutant == Some(Mutant::LevelRaisedWithoutSupport) {
             report.level = FEATURE_LEVEL;
         }
         let now = self.nodes[node].clock.mono(self.now);
@@ -81,9 +81,9 @@ impl World {
         let from_holder = state.holder == Some(report.node);
         let agent = self.agent(node);
         agent.reports.reports.insert(report.node, (now, report));
-        agent.coordinator.hear(&state, &agent.reports);
+        agent.coordinator.record_reports(&state, &agent.reports);
         if from_holder {
-            self.look_soon(node);
+            self.wake_node_loop(node);
         } else {
             self.coordinate_soon(node);
         }

@@ -39,9 +39,9 @@ impl Rng {
         low + (((high - low) * cubed) >> 16)
     }
 
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
-        let at = self.below(of.len() as u64);
-        &of[usize::try_from(at).expect("an index")]
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        let at = self.below(items.len() as u64);
+        &items[usize::try_from(at).expect("an index")]
     }
 
     pub fn index(&mut self, len: usize) -> usize {

@@ -3,8 +3,8 @@
 
 use crate::clock::MS;
 use crate::event::Event;
-use crate::exam::Exam;
-use crate::faults::Trouble;
+use crate::final_check::FinalCheck;
+use crate::faults::FaultEvent;
 use crate::raft::{id, index};
 use crate::world::World;
 use agent_core::cluster::{Command, StonithMode, StonithProof};
@@ -33,29 +33,29 @@ impl World {
             ended: None,
             failure: None,
         });
-        let most = if self.device_is_well() { 500 } else { 4_000 };
-        let takes = self.rng.between(100, most) * MS;
+        let max_ms = if self.device_is_reliable() { 500 } else { 4_000 };
+        let duration = self.rng.between(100, max_ms) * MS;
         let target = index(target);
-        self.after(takes, Event::Trouble(Trouble::TurnedOff { by, target, epoch }));
+        self.after(duration, Event::Fault(FaultEvent::TurnedOff { by, target, epoch }));
     }
 
-    fn device_is_well(&self) -> bool {
-        self.healed || matches!(self.exam, Exam::Running { .. })
+    fn device_is_reliable(&self) -> bool {
+        self.healed || matches!(self.final_check, FinalCheck::Running { .. })
     }
 
     /// Completes a power-off attempt, which may have failed.
-    pub fn turned_off(&mut self, by: usize, target: usize, epoch: Epoch) {
-        let works = self.device_is_well() || self.rng.chance(600);
+    pub fn finish_turn_off(&mut self, by: usize, target: usize, epoch: Epoch) {
+        let works = self.device_is_reliable() || self.rng.chance(600);
         if works {
-            self.note(|| format!("--- n{} turns n{} off", by + 1, target + 1));
+            self.trace(|| format!("--- n{} turns n{} off", by + 1, target + 1));
             self.kill_server(target);
-            let back_in = self.rng.between(30, 3_000) * MS;
+            let downtime = self.rng.between(30, 3_000) * MS;
             self.stop_agent(target);
-            self.after(back_in, Event::Trouble(Trouble::PoweredOn { node: target }));
+            self.after(downtime, Event::Fault(FaultEvent::PoweredOn { node: target }));
         }
         // The requesting coordinator may have died or frozen in the meantime. Another one then retries.
-        let asked = self.nodes[by].agent.is_some() && !self.nodes[by].frozen && by != target;
-        if !asked {
+        let requester_running = self.nodes[by].agent.is_some() && !self.nodes[by].frozen && by != target;
+        if !requester_running {
             if self.nodes[by].agent.is_some() {
                 self.agent(by).coordinator.stonith = None;
             }

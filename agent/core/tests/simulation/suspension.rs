@@ -3,7 +3,7 @@
 use crate::clock::MS;
 use crate::event::Event;
 use crate::mutants::Mutant;
-use crate::postgres::Run;
+use crate::postgres::RunState;
 use crate::world::World;
 use agent_core::cluster::StonithMode;
 use agent_core::ids::Epoch;
@@ -25,11 +25,11 @@ impl World {
         let holder = it.agent.as_mut().and_then(|agent| agent.holder.as_mut());
         let (Some(holder), Some(guard)) = (
             holder,
-            it.guard.as_mut().filter(|_| self.plan.suspends && !it.old),
+            it.guard.as_mut().filter(|_| self.plan.suspends && !it.runs_old_version),
         ) else {
             return;
         };
-        let Some(deadline) = holder.deadline().filter(|_| it.server.run == Run::Primary) else {
+        let Some(deadline) = holder.deadline().filter(|_| it.server.run == RunState::Primary) else {
             return;
         };
         let is_at_risk = reading.until_any(deadline) <= lease / 2;
@@ -54,23 +54,23 @@ impl World {
     /// A freeze can fail, for example because a process is outside the control group.
     pub fn guard_freezes(&mut self, node: usize) {
         let reading = self.reading(node);
-        let succeeds = !self.rng.chance(100) && self.nodes[node].server.run == Run::Primary;
+        let succeeds = !self.rng.chance(100) && self.nodes[node].server.run == RunState::Primary;
         let it = &mut self.nodes[node];
         let Some(guard) = it
             .guard
             .as_mut()
-            .filter(|guard| !it.suspended && guard.must_freeze(reading))
+            .filter(|guard| !it.host_frozen && guard.must_freeze(reading))
         else {
             return;
         };
         let epoch = guard.armed().map_or(Epoch(0), |(epoch, _)| epoch);
-        guard.froze(succeeds || self.mutant == Some(Mutant::FailedFreezeIgnored));
+        guard.record_freeze(succeeds || self.mutant == Some(Mutant::FailedFreezeIgnored));
         if succeeds {
             it.halted = Some(Vec::new());
-            self.tally.count("a server was suspended");
-            self.note(|| format!("n{} guard freezes the server", node + 1));
+            self.coverage.count("a server was suspended");
+            self.trace(|| format!("n{} guard freezes the server", node + 1));
         } else if !guard.is_frozen() {
-            self.guard_has_ended(node, epoch);
+            self.guard_kills_server(node, epoch);
         }
         self.after(MS, Event::Guard { node });
     }
@@ -80,9 +80,9 @@ impl World {
         let Some(held) = self.nodes[node].halted.take() else {
             return;
         };
-        if self.nodes[node].server.run == Run::Primary {
-            self.tally.count("a suspended server resumed");
-            self.note(|| format!("n{} server resumes", node + 1));
+        if self.nodes[node].server.run == RunState::Primary {
+            self.coverage.count("a suspended server resumed");
+            self.trace(|| format!("n{} server resumes", node + 1));
         }
         for event in held {
             self.after(1, event);
@@ -98,7 +98,7 @@ impl World {
         };
         match answer {
             RenewAnswer::Pledged { .. } => {
-                holder.refused(reading);
+                holder.on_refusal(reading);
                 self.fence(node, epoch, "a voter has pledged during the suspension");
             }
             RenewAnswer::Granted if mutant == Some(Mutant::ThawedByAProbe) => self.continue_server(node),

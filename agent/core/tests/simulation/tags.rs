@@ -59,7 +59,7 @@ impl World {
     /// Excludes a random data node from automatic promotion, or makes it eligible again.
     pub fn retag(&mut self) {
         let node = self.rng.index(self.plan.data_nodes());
-        if self.raft.newest().may_take_over(id(node)) {
+        if self.raft.newest().is_auto_promotable(id(node)) {
             let tag = exclusion(&mut self.rng);
             self.set_tags(node, &[tag]);
         } else {
@@ -81,19 +81,19 @@ impl World {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), Some((*value).to_owned())));
         let command = Command::TagMember {
-            request: self.request(),
+            request: self.next_request_id(),
             node: id(node),
             tags: tags.collect(),
             at: WallTime(0),
         };
-        self.operator(command);
+        self.submit_as_operator(command);
     }
 
     /// The data nodes that tags exclude from automatic promotion.
     pub fn ineligible_nodes(&self) -> Vec<usize> {
         let state = self.raft.newest();
         (0..self.plan.data_nodes())
-            .filter(|node| !state.may_take_over(id(*node)))
+            .filter(|node| !state.is_auto_promotable(id(*node)))
             .collect()
     }
 
@@ -106,24 +106,24 @@ impl World {
         let others = || (0..self.plan.data_nodes()).filter(|node| *node != failed);
         let candidates = || others().filter(|node| !excluded.contains(node));
         match state.settings.sync_mode {
-            SyncMode::Quorum => self.can_do_without(&excluded),
+            SyncMode::Quorum => self.can_recover_without(&excluded),
             SyncMode::Strict => {
                 let has_standbys = |primary: usize| {
                     let confirms = |node: &usize| {
                         *node != primary
-                            && state.may_be_waited_for(id(*node))
+                            && state.may_be_synchronous(id(*node))
                             && state.delay_ms(id(*node)) == 0
                             && (state.settings.sync_site == SyncSite::Any
-                                || state.are_apart(id(primary), id(*node)))
+                                || state.in_different_sites(id(primary), id(*node)))
                     };
-                    others().filter(confirms).count() >= state.standbys_wanted() as usize
+                    others().filter(confirms).count() >= state.required_standbys() as usize
                 };
-                self.can_do_without(&excluded) && candidates().all(has_standbys)
+                self.can_recover_without(&excluded) && candidates().all(has_standbys)
             }
             SyncMode::Async => candidates().any(|node| {
-                let places = self.usable(node).zip(self.nodes[failed].server.place());
+                let places = self.usable_data(node).zip(self.nodes[failed].server.position());
                 places.is_some_and(|(data, end)| {
-                    self.wal.missing(data.place, end) <= state.settings.max_lag_bytes
+                    self.wal.missing(data.position, end) <= state.settings.max_lag_bytes
                 })
             }),
         }

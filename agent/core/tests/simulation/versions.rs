@@ -3,35 +3,35 @@
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
-use crate::faults::Trouble;
+use crate::faults::FaultEvent;
 use crate::world::World;
 use agent_core::cluster::Release;
 use agent_core::pg::TimelineId;
 use agent_core::view::PgObservation;
 
 /// How long a report stays valid.
-const TOLD_FOR: Time = 3_000 * MS;
+const REPORT_VALIDITY: Time = 3_000 * MS;
 
 impl World {
     /// Schedules each agent's upgrade.
     pub fn plan_upgrades(&mut self) {
         let old: Vec<usize> = (0..self.nodes.len())
-            .filter(|node| self.nodes[*node].old)
+            .filter(|node| self.nodes[*node].runs_old_version)
             .collect();
         if old.is_empty() {
             return;
         }
-        self.tally.count("runs with agents of two versions");
-        let one_by_one: Time = self.rng.between(50, 2_500) * MS;
-        let mut at = self.plan.quiet + self.rng.below(3_000) * MS;
+        self.coverage.count("runs with agents of two versions");
+        let interval: Time = self.rng.between(50, 2_500) * MS;
+        let mut at = self.plan.faults_from + self.rng.below(3_000) * MS;
         for node in old {
-            self.after(at, Event::Trouble(Trouble::Upgrade { node }));
-            at += self.rng.between(one_by_one / 4, one_by_one);
+            self.after(at, Event::Fault(FaultEvent::Upgrade { node }));
+            at += self.rng.between(interval / 4, interval);
             if self.rng.chance(300) {
-                self.after(at, Event::Trouble(Trouble::GoBack { node }));
+                self.after(at, Event::Fault(FaultEvent::Downgrade { node }));
                 at += self.rng.below(500) * MS;
                 let again = at + self.rng.between(500, 5_000) * MS;
-                self.after(again, Event::Trouble(Trouble::Upgrade { node }));
+                self.after(again, Event::Fault(FaultEvent::Upgrade { node }));
             }
         }
     }
@@ -42,26 +42,26 @@ impl World {
         if self
             .nodes
             .iter()
-            .any(|it| it.went_back.is_some_and(|at| self.now < at + TOLD_FOR))
+            .any(|it| it.downgraded_at.is_some_and(|at| self.now < at + REPORT_VALIDITY))
         {
-            self.after(TOLD_FOR, Event::Trouble(Trouble::Upgrade { node }));
+            self.after(REPORT_VALIDITY, Event::Fault(FaultEvent::Upgrade { node }));
             return;
         }
-        if std::mem::take(&mut self.nodes[node].old) {
-            self.note(|| format!("--- n{} is upgraded", node + 1));
+        if std::mem::take(&mut self.nodes[node].runs_old_version) {
+            self.trace(|| format!("--- n{} is upgraded", node + 1));
             let delay = self.rng.mostly_short(20, 500) * MS;
             self.crash_agent(node, delay);
         }
     }
 
     /// Downgrades an agent, unless all agents have been upgraded: from then on the feature level may rise.
-    pub fn goes_back(&mut self, node: usize) {
-        let others_left = (0..self.nodes.len()).any(|other| other != node && self.nodes[other].old);
-        if others_left && !self.nodes[node].old && !self.healed {
-            self.tally.count("an upgraded agent went back");
-            self.note(|| format!("--- n{} goes back to the version before", node + 1));
-            self.nodes[node].old = true;
-            self.nodes[node].went_back = Some(self.now);
+    pub fn downgrade(&mut self, node: usize) {
+        let others_left = (0..self.nodes.len()).any(|other| other != node && self.nodes[other].runs_old_version);
+        if others_left && !self.nodes[node].runs_old_version && !self.healed {
+            self.coverage.count("an upgraded agent went back");
+            self.trace(|| format!("--- n{} goes back to the version before", node + 1));
+            self.nodes[node].runs_old_version = true;
+            self.nodes[node].downgraded_at = Some(self.now);
             let delay = self.rng.mostly_short(20, 500) * MS;
             self.crash_agent(node, delay);
         }
@@ -69,7 +69,7 @@ impl World {
 
     /// Checks that the agent's version can read every entry that it applies.
     pub fn check_readable(&mut self, node: usize, to: usize) {
-        if !self.nodes[node].old {
+        if !self.nodes[node].runs_old_version {
             return;
         }
         let unreadable = self.raft.new_entries.iter().copied().find(|entry| *entry <= to);
@@ -82,21 +82,21 @@ impl World {
     }
 
     /// Removes the fields that the previous version does not observe, if the node runs that version.
-    pub fn as_told(&self, node: usize, mut seen: PgObservation) -> PgObservation {
-        if self.nodes[node].old {
-            seen.data = None;
-            seen.strayed = None;
-            seen.unrecovered = false;
+    pub fn filter_for_version(&self, node: usize, mut observation: PgObservation) -> PgObservation {
+        if self.nodes[node].runs_old_version {
+            observation.data = None;
+            observation.strayed = None;
+            observation.unrecovered = false;
         }
-        seen
+        observation
     }
 
     /// Completes a node's release with the fields that its agent version reports.
-    pub fn pledged_as(&self, node: usize, release: Release) -> Release {
-        let strayed = self.nodes[node].agent.as_ref().map(|agent| agent.strayed_on);
-        let on_disk = self.nodes[node].server.data.map(|data| data.newest);
-        let newest = on_disk.max(strayed.filter(|number| *number > 0)).map(TimelineId);
-        match self.nodes[node].old {
+    pub fn release_for_version(&self, node: usize, release: Release) -> Release {
+        let diverged = self.nodes[node].agent.as_ref().map(|agent| agent.diverged_timeline);
+        let on_disk = self.nodes[node].server.data.map(|data| data.newest_timeline);
+        let newest = on_disk.max(diverged.filter(|number| *number > 0)).map(TimelineId);
+        match self.nodes[node].runs_old_version {
             true => Release::at(release.position),
             false => Release {
                 newest_timeline: newest,

@@ -7,7 +7,7 @@ use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId, TimelineSwitch}
 
 /// A position on a branch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct WalPoint {
     pub branch: usize,
     pub lsn: u64,
 }
@@ -15,8 +15,8 @@ pub struct Place {
 #[derive(Debug)]
 struct Branch {
     timeline: u32,
-    parent: Option<Place>,
-    by_hand: bool,
+    parent: Option<WalPoint>,
+    manual: bool,
 }
 
 #[derive(Debug, Default)]
@@ -25,57 +25,57 @@ pub struct Wal {
 }
 
 impl Wal {
-    pub fn begin(&mut self, timeline: u32, parent: Option<Place>) -> usize {
+    pub fn begin(&mut self, timeline: u32, parent: Option<WalPoint>) -> usize {
         self.branches.push(Branch {
             timeline,
             parent,
-            by_hand: false,
+            manual: false,
         });
         self.branches.len() - 1
     }
 
     /// Starts a branch for a promotion without a grant.
-    pub fn begin_by_hand(&mut self, timeline: u32, parent: Place) -> usize {
+    pub fn begin_manual(&mut self, timeline: u32, parent: WalPoint) -> usize {
         let branch = self.begin(timeline, Some(parent));
-        self.branches[branch].by_hand = true;
+        self.branches[branch].manual = true;
         branch
     }
 
     /// Marks a branch from a manual promotion as granted.
     pub fn adopt(&mut self, branch: usize) {
-        self.branches[branch].by_hand = false;
+        self.branches[branch].manual = false;
     }
 
-    /// Returns whether any WAL up to `place` was written without a grant.
-    pub fn is_foreign(&self, place: Place) -> bool {
-        let mut at = Some(place);
-        while let Some(place) = at {
-            if self.branches[place.branch].by_hand {
+    /// Returns whether any WAL up to `point` was written without a grant.
+    pub fn has_ungranted_wal(&self, point: WalPoint) -> bool {
+        let mut at = Some(point);
+        while let Some(point) = at {
+            if self.branches[point.branch].manual {
                 return true;
             }
-            at = self.branches[place.branch].parent;
+            at = self.branches[point.branch].parent;
         }
         false
     }
 
-    /// Returns how many bytes of the WAL up to `part` are missing from the WAL up to `whole`.
-    pub fn missing(&self, whole: Place, part: Place) -> u64 {
-        let mut at = Some(part);
-        while let Some(place) = at {
-            if let Some(end) = self.end_of(whole, place.branch) {
-                return part.lsn - part.lsn.min(place.lsn.min(end));
+    /// Returns how many bytes of the WAL up to `required` are missing from the WAL up to `available`.
+    pub fn missing(&self, available: WalPoint, required: WalPoint) -> u64 {
+        let mut at = Some(required);
+        while let Some(point) = at {
+            if let Some(end) = self.end_of(available, point.branch) {
+                return required.lsn - required.lsn.min(point.lsn.min(end));
             }
-            at = self.branches[place.branch].parent;
+            at = self.branches[point.branch].parent;
         }
-        part.lsn
+        required.lsn
     }
 
-    /// Returns how far the WAL up to `whole` extends on `branch`.
-    fn end_of(&self, whole: Place, branch: usize) -> Option<u64> {
-        let mut at = whole;
+    /// Returns how far the WAL up to `available` extends on `branch`.
+    fn end_of(&self, available: WalPoint, branch: usize) -> Option<u64> {
+        let mut at = available;
         while at.branch != branch {
             let parent = self.branches[at.branch].parent?;
-            at = Place {
+            at = WalPoint {
                 branch: parent.branch,
                 lsn: parent.lsn.min(at.lsn),
             };
@@ -92,28 +92,28 @@ impl Wal {
         self.branches[branch].timeline
     }
 
-    pub fn position(&self, place: Place) -> Position {
+    pub fn position(&self, point: WalPoint) -> Position {
         Position {
-            timeline: TimelineId(self.timeline(place.branch)),
-            lsn: Lsn(place.lsn),
+            timeline: TimelineId(self.timeline(point.branch)),
+            lsn: Lsn(point.lsn),
         }
     }
 
-    /// Returns whether the WAL up to `whole` includes all WAL up to `part`.
-    pub fn contains(&self, whole: Place, part: Place) -> bool {
-        self.end_of(whole, part.branch).is_some_and(|end| part.lsn <= end)
+    /// Returns whether the WAL up to `available` includes all WAL up to `required`.
+    pub fn contains(&self, available: WalPoint, required: WalPoint) -> bool {
+        self.end_of(available, required.branch).is_some_and(|end| required.lsn <= end)
     }
 
     /// Returns the contents of the branch's timeline history file.
     pub fn history(&self, branch: usize) -> TimelineHistory {
         let mut switches = Vec::new();
         let mut at = self.branches[branch].parent;
-        while let Some(place) = at {
+        while let Some(point) = at {
             switches.push(TimelineSwitch {
-                timeline: TimelineId(self.timeline(place.branch)),
-                end: Lsn(place.lsn),
+                timeline: TimelineId(self.timeline(point.branch)),
+                end: Lsn(point.lsn),
             });
-            at = self.branches[place.branch].parent;
+            at = self.branches[point.branch].parent;
         }
         switches.reverse();
         TimelineHistory {
@@ -124,14 +124,14 @@ impl Wal {
 
     /// Returns whether a server at `upstream` would stream to one at `standby`. Like PostgreSQL, this compares only
     /// timeline numbers.
-    pub fn would_stream(&self, upstream: Place, standby: Place) -> bool {
+    pub fn would_stream(&self, upstream: WalPoint, standby: WalPoint) -> bool {
         let number = self.timeline(standby.branch);
         let mut at = Some(upstream);
-        while let Some(place) = at {
-            if self.timeline(place.branch) == number {
-                return standby.lsn <= place.lsn;
+        while let Some(point) = at {
+            if self.timeline(point.branch) == number {
+                return standby.lsn <= point.lsn;
             }
-            at = self.branches[place.branch].parent;
+            at = self.branches[point.branch].parent;
         }
         false
     }

@@ -2,23 +2,23 @@
 
 use crate::checks::Checks;
 use crate::clock::{Clock, MS, Time};
-use crate::event::{Event, Msg, Queue, Releasing, Timer};
-use crate::exam::Exam;
-use crate::faults::Trouble;
+use crate::event::{Event, Msg, Queue, ReleaseRequest, Timer};
+use crate::final_check::FinalCheck;
+use crate::faults::FaultEvent;
 use crate::mutants::Mutant;
-use crate::network::{Datagrams, Network};
+use crate::network::{DatagramPolicy, Network};
 use crate::node::{Agent, AgentDisk, Node};
 use crate::plan::Plan;
 use crate::postgres::{Data, Server, Step};
 use crate::procedures::Scenario;
 use crate::raft::{Raft, RaftEvent, id};
 use crate::rng::Rng;
-use crate::tally::Tally;
+use crate::coverage::Coverage;
 use crate::tasks::Effects;
 use crate::wal::Wal;
 use agent_core::cluster::{ClusterState, Command, Member, MemberKind, Secrets};
 use agent_core::ids::NodeId;
-use agent_core::lease::Watch;
+use agent_core::lease::GuardState;
 use agent_core::time::{ClockReading, WallTime};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,18 +43,18 @@ pub struct World {
     /// Copies of data directories, oldest first.
     pub copies: Vec<Data>,
     /// Data directories that were lost, each with its node.
-    pub lost: Vec<(usize, Data)>,
+    pub lost_data: Vec<(usize, Data)>,
     /// If set, the next lease holder crashes. The value is whether the other nodes also lose their disks.
-    pub doomed: Option<bool>,
+    pub pending_holder_crash: Option<bool>,
     /// Since when the cluster has needed an operator to accept data loss.
-    pub helpless_since: Option<Time>,
+    pub operator_needed_since: Option<Time>,
     pub effects: Effects,
     pub scenario: Option<Scenario>,
-    pub tally: Tally,
+    pub coverage: Coverage,
     pub healed: bool,
-    pub exam: Exam,
+    pub final_check: FinalCheck,
     /// The deadline by which the cluster must converge.
-    pub last: Time,
+    pub convergence_deadline: Time,
     pub done: bool,
     pub events: u64,
     pub hash: u64,
@@ -70,20 +70,20 @@ pub struct Outcome {
     pub acknowledged: u64,
     pub epochs: u64,
     pub simulated: Time,
-    pub tally: Tally,
+    pub coverage: Coverage,
 }
 
 /// The interval between a node's reports.
-pub const REPORT: Time = 250 * MS;
+pub const REPORT_INTERVAL: Time = 250 * MS;
 
 /// The time allowed for convergence after the last fault. It is long because a node is reinitialized only after a
 /// minute.
-pub const WHOLE_WITHIN: Time = 150_000 * MS;
+pub const CONVERGENCE_TIMEOUT: Time = 150_000 * MS;
 
 impl World {
     pub fn new(seed: u64, mutant: Option<Mutant>, verbose: bool) -> World {
         let mut rng = Rng::new(seed);
-        let mut plan = Plan::of(&mut rng, mutant);
+        let mut plan = Plan::draw(&mut rng, mutant);
         if mutant.is_none() {
             plan.extend(seed);
         }
@@ -97,23 +97,23 @@ impl World {
             .map(|node| Node {
                 kind: plan.kinds[node],
                 clock: Clock::new(rng.between(1, 1 << 40), plan.raw_ppm[node]),
-                life: 0,
+                incarnation: 0,
                 agent: None,
                 disk: AgentDisk::default(),
                 applied_floor: 0,
                 frozen: false,
-                suspended: false,
+                host_frozen: false,
                 resumed: None,
-                kept: Vec::new(),
+                deferred_events: Vec::new(),
                 unguarded: false,
                 agent_since: 0,
-                old: plan.old[node],
-                went_back: None,
+                runs_old_version: plan.old_version[node],
+                downgraded_at: None,
                 slow_until: 0,
                 starved_until: 0,
-                unending_until: 0,
+                unkillable_until: 0,
                 lag_until: 0,
-                guard: plan.guards.then(Watch::default),
+                guard: plan.guards.then(GuardState::default),
                 halted: None,
                 server: Server::new(),
             })
@@ -134,15 +134,15 @@ impl World {
             requests: 0,
             directories: 0,
             copies: Vec::new(),
-            lost: Vec::new(),
-            doomed: None,
-            helpless_since: None,
+            lost_data: Vec::new(),
+            pending_holder_crash: None,
+            operator_needed_since: None,
             effects: Effects::default(),
             scenario: None,
-            tally: Tally::default(),
+            coverage: Coverage::default(),
             healed: false,
-            exam: Exam::Ahead,
-            last: 0,
+            final_check: FinalCheck::Pending,
+            convergence_deadline: 0,
             done: false,
             events: 0,
             hash: 0xcbf2_9ce4_8422_2325,
@@ -153,13 +153,13 @@ impl World {
 
     /// Starts the agents and the client, and bootstraps the cluster.
     pub fn boot(&mut self) {
-        self.note(|| "".to_owned());
+        self.trace(|| "".to_owned());
         for node in 0..self.nodes.len() {
             self.nodes[node].disk.promise_limit = self.plan.settings.timing.promise();
             self.start_agent(node);
         }
-        let command = self.founding();
-        self.found(&command);
+        let command = self.bootstrap_command();
+        self.bootstrap(&command);
         self.after(0, Event::Raft(RaftEvent::Tick));
         self.after(self.plan.commit_every, Event::Client);
     }
@@ -167,11 +167,11 @@ impl World {
     /// Runs until the cluster has converged after the last fault, or an invariant is violated.
     pub fn run(mut self) -> Outcome {
         self.boot();
-        let first = self.plan.quiet + self.rng.below(2_000) * MS;
-        self.after(first, Event::Trouble(Trouble::Next));
-        self.after(self.plan.horizon, Event::Trouble(Trouble::HealAll));
+        let first = self.plan.faults_from + self.rng.below(2_000) * MS;
+        self.after(first, Event::Fault(FaultEvent::Next));
+        self.after(self.plan.faults_until, Event::Fault(FaultEvent::HealAll));
         self.plan_upgrades();
-        self.last = self.plan.horizon + WHOLE_WITHIN;
+        self.convergence_deadline = self.plan.faults_until + CONVERGENCE_TIMEOUT;
         self.run_events();
         Outcome {
             violation: self.checks.violation.clone(),
@@ -180,27 +180,27 @@ impl World {
             acknowledged: self.checks.acknowledged,
             epochs: self.raft.newest().epoch.0,
             simulated: self.now,
-            tally: self.tally,
+            coverage: self.coverage,
         }
     }
 
     pub fn run_events(&mut self) {
         while let Some((at, event)) = self.queue.pop() {
             self.now = at;
-            if self.now > self.last && self.checks.violation.is_none() {
-                let why = self.why_not_whole();
+            if self.now > self.convergence_deadline && self.checks.violation.is_none() {
+                let why = self.convergence_blocker();
                 self.violation(&format!("the cluster did not recover in time: {why}"));
             }
             if self.done || self.checks.violation.is_some() || matches!(event, Event::Yield) {
                 break;
             }
             self.events += 1;
-            self.mix(at);
+            self.mix_hash(at);
             self.dispatch(event);
         }
     }
 
-    pub fn founding(&self) -> Command {
+    pub fn bootstrap_command(&self) -> Command {
         let members = (0..self.nodes.len())
             .map(|node| {
                 let data = self.nodes[node].kind == MemberKind::Data;
@@ -238,13 +238,13 @@ impl World {
     }
 
     pub fn agent_after(&mut self, node: usize, delay: Time, timer: Timer) {
-        let life = self.nodes[node].life;
-        self.after(delay, Event::Agent { node, life, timer });
+        let incarnation = self.nodes[node].incarnation;
+        self.after(delay, Event::Agent { node, incarnation, timer });
     }
 
     pub fn server_after(&mut self, node: usize, delay: Time, step: Step) {
-        let life = self.nodes[node].server.life;
-        self.after(delay, Event::Server { node, life, step });
+        let incarnation = self.nodes[node].server.incarnation;
+        self.after(delay, Event::Server { node, incarnation, step });
     }
 
     /// Sends a message, either over the network or to the same node.
@@ -256,15 +256,15 @@ impl World {
         let mut delay = self.net.delay(&mut self.rng);
         // A request needs a connection in both directions, a datagram only in one.
         let (open, loss) = if matches!(msg, Msg::Renew { .. } | Msg::Renewed { .. }) {
-            let how = self.net.datagrams(from, to);
-            if let Datagrams::Delay(by) = how {
+            let policy = self.net.datagrams(from, to);
+            if let DatagramPolicy::Delay(by) = policy {
                 delay += by;
             }
-            (self.net.open(from, to) && how != Datagrams::Drop, self.net.loss)
+            (self.net.is_open(from, to) && policy != DatagramPolicy::Drop, self.net.loss)
         } else {
-            (self.net.both(from, to), self.net.loss / 4)
+            (self.net.is_connected(from, to), self.net.loss / 4)
         };
-        if open && self.finds(from, to, &msg) && !self.rng.chance(loss) {
+        if open && self.can_address(from, to, &msg) && !self.rng.chance(loss) {
             self.after(delay, Event::Deliver { from, to, msg });
         }
     }
@@ -277,15 +277,15 @@ impl World {
 
     fn dispatch(&mut self, event: Event) {
         match &event {
-            Event::Deliver { to, .. } if self.nodes[*to].frozen => return self.nodes[*to].kept.push(event),
+            Event::Deliver { to, .. } if self.nodes[*to].frozen => return self.nodes[*to].deferred_events.push(event),
             Event::Agent { node, .. } if self.nodes[*node].frozen => {
-                return self.nodes[*node].kept.push(event);
+                return self.nodes[*node].deferred_events.push(event);
             }
-            Event::Server { node, .. } if self.nodes[*node].suspended => {
-                return self.nodes[*node].kept.push(event);
+            Event::Server { node, .. } if self.nodes[*node].host_frozen => {
+                return self.nodes[*node].deferred_events.push(event);
             }
-            Event::Wal { to, .. } | Event::Flushed { to, .. } if self.nodes[*to].suspended => {
-                return self.nodes[*to].kept.push(event);
+            Event::Wal { to, .. } | Event::Flushed { to, .. } if self.nodes[*to].host_frozen => {
+                return self.nodes[*to].deferred_events.push(event);
             }
             Event::Server { node, .. } | Event::Wal { to: node, .. } | Event::Flushed { to: node, .. } => {
                 if let Some(held) = &mut self.nodes[*node].halted {
@@ -296,41 +296,41 @@ impl World {
         }
         match event {
             Event::Deliver { from, to, msg } => {
-                self.mix(to as u64 + 1);
+                self.mix_hash(to as u64 + 1);
                 if self.nodes[to].agent.is_some() {
                     self.receive(from, to, msg);
                 }
             }
-            Event::Agent { node, life, timer } => {
-                self.mix(node as u64 + 101);
-                if self.nodes[node].agent.is_some() && self.nodes[node].life == life {
+            Event::Agent { node, incarnation, timer } => {
+                self.mix_hash(node as u64 + 101);
+                if self.nodes[node].agent.is_some() && self.nodes[node].incarnation == incarnation {
                     self.on_timer(node, timer);
                 }
             }
-            Event::Server { node, life, step } => {
-                self.mix(node as u64 + 201);
-                if self.nodes[node].server.life == life {
+            Event::Server { node, incarnation, step } => {
+                self.mix_hash(node as u64 + 201);
+                if self.nodes[node].server.incarnation == incarnation {
                     self.on_server(node, step);
                 }
             }
-            Event::Wal { to, conn, place } => {
-                self.mix(place.lsn);
-                self.on_wal(to, conn, place);
+            Event::Wal { to, conn, place: point } => {
+                self.mix_hash(point.lsn);
+                self.on_wal(to, conn, point);
             }
             Event::Flushed { to, conn, lsn, sent } => {
-                self.mix(lsn);
+                self.mix_hash(lsn);
                 self.on_flushed(to, conn, lsn, sent);
             }
             Event::Raft(event) => {
-                self.mix(self.raft.states.len() as u64);
+                self.mix_hash(self.raft.states.len() as u64);
                 self.on_raft(event);
             }
-            Event::Guard { node } => self.guard_looks(node),
+            Event::Guard { node } => self.poll_guard(node),
             Event::Freeze { node } => self.guard_freezes(node),
-            Event::Guarded { node, epoch } => self.guard_has_ended(node, epoch),
+            Event::GuardKill { node, epoch } => self.guard_kills_server(node, epoch),
             Event::Client => self.on_client(),
-            Event::Trouble(trouble) => self.on_trouble(trouble),
-            Event::Converged => self.look_whether_whole(),
+            Event::Fault(fault) => self.on_fault_event(fault),
+            Event::CheckConvergence => self.check_convergence(),
             Event::Scenario => self.poll_scenario(),
             Event::Yield => {}
         }
@@ -338,7 +338,7 @@ impl World {
 
     fn receive(&mut self, from: usize, to: usize, msg: Msg) {
         if matches!(msg, Msg::Renew { .. } | Msg::Renewed { .. }) {
-            self.net.hear(to, from);
+            self.net.learn_address(to, from);
         }
         match msg {
             Msg::Renew {
@@ -367,8 +367,8 @@ impl World {
                 let since = self.now;
                 self.on_ask_release(
                     to,
-                    Releasing {
-                        asker: from,
+                    ReleaseRequest {
+                        requester: from,
                         epoch,
                         receipt,
                         wait_for,
@@ -377,7 +377,7 @@ impl World {
                 );
             }
             Msg::Released { epoch, release } => self.on_released(to, from, epoch, release),
-            Msg::Propose { ticket, command } => self.take_proposal(to, from, ticket, command),
+            Msg::Propose { ticket, command } => self.accept_proposal(to, from, ticket, command),
             Msg::Proposed { ticket, accepted } => self.on_proposed(to, ticket, accepted),
         }
     }
@@ -385,33 +385,33 @@ impl World {
     fn on_timer(&mut self, node: usize, timer: Timer) {
         match timer {
             Timer::Tick => self.tick(node),
-            Timer::Look => self.look(node),
+            Timer::NodeLoop => self.run_node_loop(node),
             Timer::Tasks => self.poll_tasks(node),
             Timer::Coordinate => self.coordinate(node),
             Timer::Report => {
                 self.report(node);
-                self.agent_after(node, REPORT, Timer::Report);
+                self.agent_after(node, REPORT_INTERVAL, Timer::Report);
             }
             Timer::Renew { epoch } => self.renew(node, epoch),
             Timer::Deadline => self.on_deadline(node),
             Timer::Kill { epoch } => self.kill(node, epoch),
             Timer::JobDone { token } => self.job_done(node, token),
-            Timer::Release(releasing) => self.on_ask_release(node, releasing),
-            Timer::PledgeSafe(releasing) => self.pledge_is_safe(node, releasing),
-            Timer::Cut(releasing) => self.answer_release(node, &releasing),
+            Timer::Release(request) => self.on_ask_release(node, request),
+            Timer::PledgeDurable(request) => self.on_pledge_durable(node, request),
+            Timer::UpstreamDisconnected(request) => self.answer_release(node, &request),
             Timer::ProposalLost { ticket } => self.proposal_lost(node, ticket),
-            Timer::Mark {
+            Timer::SyncMarker {
                 rule,
                 from_zero,
-                life,
-            } => self.mark(node, rule, from_zero, life),
-            Timer::RowAcknowledged { epoch, place } => self.row_acknowledged(node, epoch, place),
-            Timer::CheckpointMade { request } => {
+                incarnation,
+            } => self.write_sync_marker(node, rule, from_zero, incarnation),
+            Timer::FirstCommitAcknowledged { epoch, place: point } => self.on_first_commit_acknowledged(node, epoch, point),
+            Timer::CheckpointDone { request } => {
                 let agent = self.agent(node);
                 agent.checkpointing = false;
                 agent.memory.checkpoint_for = Some(request);
                 self.report(node);
-                self.look_soon(node);
+                self.wake_node_loop(node);
             }
         }
     }
@@ -439,7 +439,7 @@ impl World {
     }
 
     /// Draws the duration of an operation that is usually short, and always short on quick machines.
-    pub fn takes(&mut self, low: Time, high: Time) -> Time {
+    pub fn draw_duration(&mut self, low: Time, high: Time) -> Time {
         let high = if self.plan.quick {
             low + (high - low) / 20
         } else {
@@ -449,19 +449,19 @@ impl World {
     }
 
     /// Schedules an iteration of the node loop and of the coordinator.
-    pub fn look_soon(&mut self, node: usize) {
+    pub fn wake_node_loop(&mut self, node: usize) {
         let delay = self.rng.between(100, 3_000);
         if let Some(agent) = &mut self.nodes[node].agent
-            && !agent.look_pending
+            && !agent.node_loop_pending
         {
-            agent.look_pending = true;
-            self.agent_after(node, delay, Timer::Look);
+            agent.node_loop_pending = true;
+            self.agent_after(node, delay, Timer::NodeLoop);
         }
         self.coordinate_soon(node);
     }
 
     pub fn coordinate_soon(&mut self, node: usize) {
-        if !self.believes_to_lead(node) {
+        if !self.believes_is_leader(node) {
             return;
         }
         let delay = self.rng.between(100, 2_000);
@@ -473,13 +473,13 @@ impl World {
         }
     }
 
-    pub fn mix(&mut self, value: u64) {
+    pub fn mix_hash(&mut self, value: u64) {
         self.hash = (self.hash ^ value)
             .wrapping_mul(0x0000_0100_0000_01b3)
             .rotate_left(17);
     }
 
-    pub fn note(&self, text: impl FnOnce() -> String) {
+    pub fn trace(&self, text: impl FnOnce() -> String) {
         if self.verbose {
             eprintln!("{:>10.3} {}", self.now as f64 / 1_000.0, text());
         }

@@ -6,8 +6,8 @@ use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
 use agent_core::decide::node::{NodeAction, decide};
 use agent_core::time::WallTime;
 
-fn chosen() -> ClusterState {
-    let mut state = founded(SyncMode::Quorum);
+fn with_creator() -> ClusterState {
+    let mut state = bootstrapped(SyncMode::Quorum);
     let choose = Command::ChooseCreator {
         node: N1,
         at: WallTime(0),
@@ -17,22 +17,22 @@ fn chosen() -> ClusterState {
 }
 
 #[test]
-fn it_goes_on_only_where_its_operator_wants_that() {
-    let state = chosen();
+fn keeps_running_server_only_if_configured() {
+    let state = with_creator();
     let mut view = node_view(N1, &state, primary(at(5, 300), 100, 0, &[]));
     let stops = decide(&view).actions;
     assert!(matches!(stops[..], [NodeAction::Shutdown { .. }]), "{stops:?}");
     view.memory.keeps_running = true;
-    let tells = decide(&view).actions;
+    let adopts = decide(&view).actions;
     assert!(
-        matches!(tells[..], [NodeAction::Propose(Command::AdoptSystem { .. })]),
-        "{tells:?}"
+        matches!(adopts[..], [NodeAction::Propose(Command::AdoptSystem { .. })]),
+        "{adopts:?}"
     );
 }
 
 #[test]
-fn its_epoch_is_granted_on_the_timeline_that_it_writes() {
-    let mut state = chosen();
+fn adoption_grants_epoch_on_current_timeline() {
+    let mut state = with_creator();
     let adopt = Command::AdoptSystem {
         node: N1,
         system_id: SYSTEM,
@@ -64,7 +64,7 @@ fn its_epoch_is_granted_on_the_timeline_that_it_writes() {
 
 #[test]
 fn a_standby_of_an_external_primary_is_neither_started_nor_promoted() {
-    let state = chosen();
+    let state = with_creator();
     for (mut pg, external) in [
         (down(), true),
         (standby(at(1, 300), false), true),

@@ -1,8 +1,8 @@
 //! Tests the effect of commands on the replicated state.
 
-use crate::fixtures::{N1, N2, N3, founded, member, nodes, request, rule, serving, told};
+use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, request, rule, serving, pledged_at};
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, Duty, DutyChange, DutyKind, DutyOutcome, DutyRecord, EpochChange,
+    Applied, Cause, ClusterState, Command, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, EpochChange,
     MemberKind, Rejected, Secrets, Settings, StonithProof, SyncMode, SyncRule, UPGRADE_LEVEL,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
@@ -18,7 +18,7 @@ fn grant(to: NodeId, from: u64, lsn: u64) -> Command {
         to,
         cause: Cause::Failover,
         why: "a test".to_owned(),
-        released: [(N1, told(2, lsn)), (N2, told(2, lsn)), (N3, told(2, lsn))].into(),
+        released: [(N1, pledged_at(2, lsn)), (N2, pledged_at(2, lsn)), (N3, pledged_at(2, lsn))].into(),
         receipt: None,
         sync: rule(from + 1, to, 1, &followers),
         may_lose_bytes: None,
@@ -38,7 +38,7 @@ fn conflict(outcome: Result<Applied, Rejected>) -> String {
 }
 
 #[test]
-fn a_grant_raises_the_epoch_and_reserves_a_timeline_that_nobody_has_seen() {
+fn grant_increments_epoch_and_reserves_new_timeline() {
     let mut state = serving(SyncMode::Quorum);
     assert_eq!(
         state.apply(&grant(N2, 1, 300)),
@@ -54,7 +54,7 @@ fn a_grant_raises_the_epoch_and_reserves_a_timeline_that_nobody_has_seen() {
 }
 
 #[test]
-fn of_two_coordinators_one_wins() {
+fn only_one_concurrent_grant_wins() {
     let mut state = serving(SyncMode::Quorum);
     state.apply(&grant(N2, 1, 300)).expect("the first");
     let before = state.clone();
@@ -66,7 +66,7 @@ fn of_two_coordinators_one_wins() {
 }
 
 #[test]
-fn the_gate_of_an_epoch_that_is_over_does_not_open() {
+fn rejects_open_gate_for_old_epoch() {
     let mut state = serving(SyncMode::Quorum);
     state.apply(&grant(N2, 1, 300)).expect("granted");
     let late = Command::OpenGate {
@@ -79,7 +79,7 @@ fn the_gate_of_an_epoch_that_is_over_does_not_open() {
 }
 
 #[test]
-fn a_walk_that_was_overtaken_is_refused() {
+fn rejects_superseded_sync_change() {
     let mut state = serving(SyncMode::Quorum);
     let begin = |after: SyncRule| Command::SyncBegin {
         rule: rule(1, N1, 1, &[N2]),
@@ -103,7 +103,7 @@ fn a_walk_that_was_overtaken_is_refused() {
 
 /// A standby that left the set and is rejoining it may lack the commits made in between.
 #[test]
-fn a_late_word_about_the_same_set_ends_no_later_change() {
+fn delayed_sync_done_does_not_complete_later_change() {
     let mut state = serving(SyncMode::Quorum);
     state.level = UPGRADE_LEVEL;
     let (both, none) = (rule(1, N1, 1, &[N2, N3]), rule(1, N1, 0, &[]));
@@ -114,7 +114,7 @@ fn a_late_word_about_the_same_set_ends_no_later_change() {
     };
     let done = |state: &ClusterState, rule: &SyncRule| Command::SyncDone {
         rule: rule.clone(),
-        walk: state.walk(),
+        walk: state.sync_change_number(),
         at: WallTime(0),
     };
     let late = done(&state, &both);
@@ -128,19 +128,19 @@ fn a_late_word_about_the_same_set_ends_no_later_change() {
 }
 
 #[test]
-fn an_order_to_the_holder_is_refused() {
-    let order = |to| Command::OrderFailover {
+fn rejects_invalid_failover_targets() {
+    let failover_to = |to| Command::OrderFailover {
         request: RequestId(format!("r{to}")),
         to,
         accept_data_loss: false,
         at: WallTime(0),
     };
     let mut state = serving(SyncMode::Quorum);
-    assert_eq!(conflict(state.apply(&order(N1))), "already-primary");
-    assert_eq!(conflict(state.apply(&order(NodeId(9)))), "not-a-member");
-    assert_eq!(state.apply(&order(N2)), Ok(Applied::Done));
+    assert_eq!(conflict(state.apply(&failover_to(N1))), "already-primary");
+    assert_eq!(conflict(state.apply(&failover_to(NodeId(9)))), "not-a-member");
+    assert_eq!(state.apply(&failover_to(N2)), Ok(Applied::Done));
     assert_eq!(
-        conflict(founded(SyncMode::Quorum).apply(&order(N2))),
+        conflict(bootstrapped(SyncMode::Quorum).apply(&failover_to(N2))),
         "no-primary"
     );
 }
@@ -158,8 +158,8 @@ fn the_primary_and_members_of_the_synchronous_set_are_not_removed() {
 }
 
 #[test]
-fn a_number_is_never_given_twice() {
-    let mut state = founded(SyncMode::Quorum);
+fn node_ids_are_never_reused() {
+    let mut state = bootstrapped(SyncMode::Quorum);
     let add = |id: &str| Command::AddMember {
         request: request(id),
         member: member("n4", MemberKind::Data),
@@ -181,17 +181,17 @@ fn a_number_is_never_given_twice() {
 }
 
 #[test]
-fn the_last_timeline_and_the_last_number_are_refused_and_change_nothing() {
+fn rejects_timeline_and_node_id_overflow() {
     let mut state = serving(SyncMode::Quorum);
     let before = state.clone();
     let Command::ChangeEpoch(mut change) = grant(N2, 1, 300) else {
         unreachable!("a grant")
     };
-    change.released.insert(N2, told(u32::MAX, 300));
+    change.released.insert(N2, pledged_at(u32::MAX, 300));
     change.released.remove(&N3);
     assert!(state.apply(&Command::ChangeEpoch(change)).is_err());
     assert_eq!(state, before);
-    let found = Command::Found {
+    let bootstrap = Command::Found {
         cluster_id: "c".to_owned(),
         name: "test".to_owned(),
         members: [(NodeId(u64::MAX), member("n1", MemberKind::Data))].into(),
@@ -202,9 +202,9 @@ fn the_last_timeline_and_the_last_number_are_refused_and_change_nothing() {
         awaits_data: false,
         follows: None,
     };
-    let mut nothing = ClusterState::default();
-    assert_eq!(conflict(nothing.apply(&found)), "numbers-used-up");
-    assert_eq!(nothing, ClusterState::default());
+    let mut empty = ClusterState::default();
+    assert_eq!(conflict(empty.apply(&bootstrap)), "numbers-used-up");
+    assert_eq!(empty, ClusterState::default());
 }
 
 fn any_node() -> impl Strategy<Value = NodeId> {
@@ -240,7 +240,7 @@ fn any_change() -> impl Strategy<Value = Command> {
         Just(Cause::PledgeRepair),
     ];
     let timeline = prop_oneof![30 => 0..4_u32, 1 => u32::MAX - 1..=u32::MAX];
-    let release = (any_node(), timeline, 0..500_u64).prop_map(|(node, t, lsn)| (node, told(t, lsn)));
+    let release = (any_node(), timeline, 0..500_u64).prop_map(|(node, t, lsn)| (node, pledged_at(t, lsn)));
     let loss = proptest::option::of(0..100_u64);
     let released = proptest::collection::btree_map(any_node(), release.prop_map(|(_, r)| r), 0..4);
     (
@@ -290,24 +290,24 @@ fn any_proof() -> impl Strategy<Value = StonithProof> {
     })
 }
 
-fn any_duty() -> impl Strategy<Value = DutyChange> {
+fn any_job_command() -> impl Strategy<Value = JobCommand> {
     let kind = prop_oneof![
-        Just(DutyKind::Backup),
-        Just(DutyKind::Drill),
-        Just(DutyKind::Verify)
+        Just(JobKind::Backup),
+        Just(JobKind::Drill),
+        Just(JobKind::Verify)
     ];
     let outcome = prop_oneof![
-        Just(DutyOutcome::Done),
-        Just(DutyOutcome::Failed),
-        Just(DutyOutcome::Lost),
-        Just(DutyOutcome::Alarm)
+        Just(JobOutcome::Done),
+        Just(JobOutcome::Failed),
+        Just(JobOutcome::Lost),
+        Just(JobOutcome::Alarm)
     ];
     (kind, any_node(), 0..3_u64, 0..3_u32, 0..5_u8, outcome).prop_map(
-        |(kind, node, due, attempt, what, outcome)| {
+        |(kind, node, due, attempt, variant, outcome)| {
             let (id, due) = (format!("{due}-{attempt}"), WallTime(due));
-            match what {
-                0 => DutyChange::Claim {
-                    duty: Duty {
+            match variant {
+                0 => JobCommand::Claim {
+                    duty: JobRun {
                         kind,
                         id,
                         node,
@@ -318,9 +318,9 @@ fn any_duty() -> impl Strategy<Value = DutyChange> {
                         sealed: false,
                     },
                 },
-                1 => DutyChange::Seal { kind, id, node },
-                2 => DutyChange::End {
-                    record: DutyRecord {
+                1 => JobCommand::Seal { kind, id, node },
+                2 => JobCommand::End {
+                    record: JobRecord {
                         kind,
                         id,
                         node: String::new(),
@@ -334,12 +334,12 @@ fn any_duty() -> impl Strategy<Value = DutyChange> {
                         resumed: None,
                     },
                 },
-                3 => DutyChange::Order {
+                3 => JobCommand::Order {
                     kind,
                     why: String::new(),
                     at: due,
                 },
-                _ => DutyChange::Skip {
+                _ => JobCommand::Skip {
                     kind,
                     due,
                     why: String::new(),
@@ -353,7 +353,7 @@ fn any_duty() -> impl Strategy<Value = DutyChange> {
 fn any_command() -> impl Strategy<Value = Command> {
     let at = WallTime(0);
     prop_oneof![
-            2 => any_duty().prop_map(|change| Command::Duty(Box::new(change))),
+            2 => any_job_command().prop_map(|change| Command::Duty(Box::new(change))),
             4 => any_change(),
             1 => (any_request(), any_node()).prop_map(move |(request, node)| Command::AddMember {
                 request,
@@ -423,13 +423,13 @@ fn any_command() -> impl Strategy<Value = Command> {
                 .prop_map(move |(request, node)| Command::UnfenceNode { request, node, at }),
             2 => (proptest::option::of(any_request()), any_proof())
                 .prop_map(|(request, proof)| Command::RecordStonith { request, proof: Box::new(proof) }),
-            6 => crate::rollout::any_act(),
-            6 => crate::restore::any_act(),
+            6 => crate::rollout::any_rollout_command(),
+            6 => crate::restore::any_restore_command(),
         ]
 }
 
 /// Returns whether the replicated state's invariants hold across a transition.
-fn holds(before: &ClusterState, after: &ClusterState) -> bool {
+fn invariants_hold(before: &ClusterState, after: &ClusterState) -> bool {
     let step = after.epoch == before.epoch || after.epoch == before.epoch.next();
     let timeline = after.timeline >= before.timeline;
     let rules = after.holder.is_none() || !after.sync.is_empty();
@@ -441,13 +441,13 @@ proptest! {
     #[test]
     fn no_sequence_of_commands_panics_or_breaks_an_invariant(
         commands in proptest::collection::vec(any_command(), 1..60),
-        from_nothing in any::<bool>(),
+        from_empty in any::<bool>(),
     ) {
-        let mut state = if from_nothing { ClusterState::default() } else { serving(SyncMode::Quorum) };
+        let mut state = if from_empty { ClusterState::default() } else { serving(SyncMode::Quorum) };
         for command in &commands {
             let before = state.clone();
             let outcome = state.apply(command);
-            prop_assert!(holds(&before, &state), "{command:?}: {before:?} -> {state:?}");
+            prop_assert!(invariants_hold(&before, &state), "{command:?}: {before:?} -> {state:?}");
             if outcome.is_err() {
                 let mut same = state.clone();
                 same.requests.clone_from(&before.requests);
@@ -472,13 +472,13 @@ proptest! {
             state.apply_voters(version, std::slice::from_ref(&set));
             let all = state.voters.all();
             prop_assert!(set.is_subset(&all));
-            prop_assert!(!state.voters.majority(&nodes(&[])));
+            prop_assert!(!state.voters.is_majority(&nodes(&[])));
         }
     }
 
     /// Covers commands that still deserialize after their numbers and names were corrupted.
     #[test]
-    fn a_mangled_command_that_is_still_one_breaks_nothing(
+    fn corrupted_commands_keep_invariants(
         commands in proptest::collection::vec(any_command(), 1..6).prop_flat_map(|commands| {
             let mangled: Vec<_> = commands
                 .iter()
@@ -492,7 +492,7 @@ proptest! {
             let before = state.clone();
             // Any result is acceptable.
             let _ = state.apply(&command);
-            prop_assert!(holds(&before, &state), "{command:?}: {before:?} -> {state:?}");
+            prop_assert!(invariants_hold(&before, &state), "{command:?}: {before:?} -> {state:?}");
             let text = serde_json::to_string(&state).expect("plain data");
             prop_assert_eq!(serde_json::from_str::<ClusterState>(&text).expect("read back"), state.clone());
         }

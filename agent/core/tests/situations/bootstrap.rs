@@ -37,7 +37,7 @@ fn empty() -> PgObservation {
 
 /// The chosen node, or the ID of the reason that blocks the choice.
 fn choice(directories: [PgObservation; 3]) -> Result<NodeId, String> {
-    let state = founded(SyncMode::Quorum);
+    let state = bootstrapped(SyncMode::Quorum);
     let reports = [N1, N2, N3].into_iter().zip(directories);
     let reports = reports.map(|(node, pg)| report(node, pg)).collect();
     let decision = decide(&coordinator_view(N1, &state, reports));
@@ -117,7 +117,7 @@ fn nothing_is_chosen_until_every_directory_has_been_read() {
 
 #[test]
 fn the_first_epoch_waits_if_the_chosen_server_recovers_less_than_another_has() {
-    let mut state = founded(SyncMode::Quorum);
+    let mut state = bootstrapped(SyncMode::Quorum);
     (state.creator, state.system_id) = (Some(N1), Some(SYSTEM));
     for (recovered, rule) in [(200, "compare-data-directories"), (300, "first-epoch")] {
         let reports = vec![

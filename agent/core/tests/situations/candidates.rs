@@ -1,13 +1,13 @@
 //! Tests the choice among failover candidates.
 
-use crate::fixtures::{N1, N2, N3, at, coordinator_view, report, round, rule, serving, standby, told};
+use crate::fixtures::{N1, N2, N3, at, coordinator_view, report, round, rule, serving, standby, pledged_at};
 use agent_core::cluster::{Command, Release, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, decide};
 use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::Lsn;
 use agent_core::time::MonoTime;
 use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, Server};
-use agent_core::vitals::Disk;
+use agent_core::probe_results::Disk;
 
 const END: u64 = 1 << 30;
 
@@ -73,7 +73,7 @@ fn promoted(mode: SyncMode, k: u32, n2: Standby, n3: Standby) -> NodeId {
     });
     view.memory.round = Some(round(
         2,
-        &[(N2, told(2, n2.received)), (N3, told(2, n3.received))],
+        &[(N2, pledged_at(2, n2.received)), (N3, pledged_at(2, n3.received))],
     ));
     let decision = decide(&view);
     match decision.actions.first() {
@@ -123,7 +123,7 @@ fn a_standby_that_has_just_started_is_not_assumed_to_have_the_slots() {
     let granted = |pledged: &[NodeId], waited_ms: u64| {
         let reports = vec![with_slots(N2, &["pgctl_n3_3"]), with_slots(N3, &["cdc"])];
         let mut view = coordinator_view(N2, &state, reports);
-        let pledges: Vec<_> = pledged.iter().map(|node| (*node, told(2, END))).collect();
+        let pledges: Vec<_> = pledged.iter().map(|node| (*node, pledged_at(2, END))).collect();
         let mut round = round(2, &pledges);
         round.released.insert(N1, Release::at(None));
         round.started = MonoTime(view.now.0 - waited_ms);

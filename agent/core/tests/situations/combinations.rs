@@ -2,12 +2,12 @@
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, down, node_view, primary, report, request, round, rule, serving,
-    standby, told, well,
+    standby, pledged_at, healthy_holder,
 };
-use crate::restore::to;
+use crate::restore::target_lsn;
 use agent_core::cluster::{
     ClusterState, Command, EpochChange, FEATURE_LEVEL, Pause, PlannedSwitchover, PoolerPause, ProcedureKind,
-    Rejected, Release, RestartAct, RestoreAct, SyncMode, SyncSite, UpgradeAct, choose_target,
+    Rejected, Release, RestartCommand, RestoreCommand, SyncMode, SyncSite, UpgradeCommand, choose_target,
 };
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide, switchover_checks};
 use agent_core::decide::node::{self, NodeAction};
@@ -47,16 +47,16 @@ fn switchover(to: NodeId) -> Command {
     }
 }
 
-fn restart(act: RestartAct) -> Command {
+fn restart(command: RestartCommand) -> Command {
     Command::Restart {
-        request: matches!(act, RestartAct::Order { .. }).then(|| request("restart")),
-        act,
+        request: matches!(command, RestartCommand::Order { .. }).then(|| request("restart")),
+        act: command,
         at: AT,
     }
 }
 
 fn restart_n2(due: Option<u64>) -> Command {
-    restart(RestartAct::Order {
+    restart(RestartCommand::Order {
         nodes: BTreeSet::from([N2]),
         due: due.map(WallTime),
         in_place: false,
@@ -72,9 +72,9 @@ fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
 
 fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
     let reports = vec![
-        well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
-        well(N2, 1, standby(at(2, 300), true)),
-        well(N3, 1, standby(at(2, 300), true)),
+        healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
+        healthy_holder(N2, 1, standby(at(2, 300), true)),
+        healthy_holder(N3, 1, standby(at(2, 300), true)),
     ];
     coordinator_view(N1, state, reports)
 }
@@ -96,7 +96,7 @@ fn failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
             *node,
             Release {
                 data,
-                ..told(2, *lsn)
+                ..pledged_at(2, *lsn)
             },
         )
     };
@@ -144,7 +144,7 @@ fn config_check_promises_only_what_the_tags_allow() {
         let tags: Vec<_> = tag.into_iter().map(|(name, value)| (N3, name, value)).collect();
         let mut state = cluster(mode, &tags);
         state.sync = vec![rule(1, N1, 1, members)];
-        state.survives(&state.settings).contains("survives the loss")
+        state.describe_fault_tolerance(&state.settings).contains("survives the loss")
     };
     assert!(promises(SyncMode::Strict, None, &[N2, N3]));
     assert!(promises(SyncMode::Strict, Some(("nofailover", "true")), &[N2]));
@@ -169,7 +169,7 @@ fn sync_site_outranks_eligibility_and_raises_an_alert_while_it_is_not_met() {
         let mut state = cluster(SyncMode::Quorum, &[&sites[..], &[(N3, tag.0, tag.1)]].concat());
         state.settings.sync_site = SyncSite::Other;
         assert_eq!(
-            crate::purpose::wanted_set(&state),
+            crate::tags::chosen_sync_set(&state),
             BTreeSet::from([N3]),
             "{tag:?}"
         );
@@ -186,7 +186,7 @@ fn sync_site_outranks_eligibility_and_raises_an_alert_while_it_is_not_met() {
 }
 
 #[test]
-fn a_pause_stops_no_standby_and_strands_none_that_the_agent_stopped() {
+fn pause_only_restarts_standbys_stopped_by_agent() {
     let mut state = cluster(SyncMode::Strict, &[]);
     pause(&mut state);
     let mut diverged = node_view(N2, &state, standby(at(2, 300), true));
@@ -234,7 +234,7 @@ fn a_scheduled_procedure_that_missed_its_window_does_not_run() {
 }
 
 #[test]
-fn a_scheduled_switchover_waits_until_its_target_streams_and_has_the_logical_slots() {
+fn scheduled_switchover_waits_for_streaming_and_slots() {
     let mut state = serving(SyncMode::Quorum);
     state.planned_switchover = Some(PlannedSwitchover {
         request: request("night"),
@@ -246,9 +246,9 @@ fn a_scheduled_switchover_waits_until_its_target_streams_and_has_the_logical_slo
         source.slot_names = Some(["pgctl_n2_2", "barman", "reader"].map(str::to_owned).into());
         source.outside_slots = Some([("barman".to_owned(), at(2, 300).lsn)].into());
         let reports = vec![
-            well(N1, 1, source),
-            well(N2, 1, target),
-            well(N3, 1, standby(at(2, 300), true)),
+            healthy_holder(N1, 1, source),
+            healthy_holder(N2, 1, target),
+            healthy_holder(N3, 1, standby(at(2, 300), true)),
         ];
         let mut view = coordinator_view(N1, &state, reports);
         view.wall = WallTime(DUE);
@@ -279,7 +279,7 @@ fn a_scheduled_switchover_is_dropped_once_its_start_was_rejected() {
         id: "switchover-running".to_owned(),
         message: "another switchover was committed first".to_owned(),
     };
-    state.requests.push_back((planned.becomes(), Err(refusal)));
+    state.requests.push_back((planned.switchover_request_id(), Err(refusal)));
     state.planned_switchover = Some(planned);
     let mut view = healthy(&state);
     view.wall = WallTime(DUE);
@@ -295,7 +295,7 @@ fn a_restart_ends_when_its_node_is_lost() {
         state.apply(&restart_n2(None)).expect("accepted");
         if begun {
             state
-                .apply(&restart(RestartAct::Begin { node: N2 }))
+                .apply(&restart(RestartCommand::Begin { node: N2 }))
                 .expect("accepted");
         }
         for (silence, ends) in [(10_000, false), (HOUR, true)] {
@@ -307,7 +307,7 @@ fn a_restart_ends_when_its_node_is_lost() {
             let ended = matches!(
                 proposal(&view),
                 Some(Command::Restart {
-                    act: RestartAct::End { .. },
+                    act: RestartCommand::End { .. },
                     ..
                 })
             );
@@ -317,10 +317,10 @@ fn a_restart_ends_when_its_node_is_lost() {
 }
 
 #[test]
-fn new_conflicts_apply_only_once_every_agent_knows_them() {
+fn new_conflict_rules_require_feature_level() {
     let upgrade = Command::Upgrade {
         request: Some(request("upgrade")),
-        act: Box::new(UpgradeAct::Begin {
+        act: Box::new(UpgradeCommand::Begin {
             to: 18,
             bin_dir: None,
             port_offset: 1,
@@ -333,9 +333,9 @@ fn new_conflicts_apply_only_once_every_agent_knows_them() {
     };
     let restore = Command::Restore {
         request: Some(request("restore")),
-        act: Box::new(RestoreAct::Begin {
+        act: Box::new(RestoreCommand::Begin {
             node: N2,
-            target: to(150),
+            target: target_lsn(150),
         }),
         at: AT,
     };

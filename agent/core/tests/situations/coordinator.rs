@@ -1,8 +1,8 @@
 //! Tests the coordinator's decisions.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, SYSTEM, at, coordinator_view, down, founded, observed, primary, report, request, round,
-    serving, standby, told, well,
+    N1, N2, N3, NOW, SYSTEM, at, coordinator_view, down, bootstrapped, observed, primary, report, request, round,
+    serving, standby, pledged_at, healthy_holder,
 };
 use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, Pause, SwitchoverPhase, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
@@ -30,9 +30,9 @@ fn empty(node: NodeId) -> NodeReport {
     report(node, observed(Server::NoData, ControlState::ShutDown, 1))
 }
 
-fn all_well() -> Vec<NodeReport> {
+fn healthy_reports() -> Vec<NodeReport> {
     vec![
-        well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
+        healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
         report(N2, standby(at(2, 300), true)),
         report(N3, standby(at(2, 300), true)),
     ]
@@ -64,15 +64,15 @@ fn after_the_fence<'a>(
 }
 
 #[test]
-fn nobody_creates_a_database_before_every_data_node_has_reported() {
-    let state = founded(SyncMode::Quorum);
+fn bootstrap_waits_for_all_data_nodes() {
+    let state = bootstrapped(SyncMode::Quorum);
     let view = coordinator_view(N1, &state, vec![empty(N1), empty(N2)]);
     assert!(assert_rule(&view, "wait-for-data-nodes").is_empty());
 }
 
 #[test]
-fn the_creator_is_the_node_that_brings_data() {
-    let state = founded(SyncMode::Quorum);
+fn bootstrap_chooses_node_with_data() {
+    let state = bootstrapped(SyncMode::Quorum);
     let with_data = report(N3, observed(Server::Down, ControlState::ShutDown, 1));
     let view = coordinator_view(N1, &state, vec![empty(N1), empty(N2), with_data]);
     let actions = assert_rule(&view, "choose-creator");
@@ -86,8 +86,8 @@ fn the_creator_is_the_node_that_brings_data() {
 }
 
 #[test]
-fn two_databases_are_refused() {
-    let state = founded(SyncMode::Quorum);
+fn bootstrap_rejects_different_system_ids() {
+    let state = bootstrapped(SyncMode::Quorum);
     let mut other = observed(Server::Down, ControlState::ShutDown, 1);
     other.control.as_mut().expect("has data").system_id = SystemId(SYSTEM.0 + 1);
     let with_data = report(N1, observed(Server::Down, ControlState::ShutDown, 1));
@@ -96,15 +96,15 @@ fn two_databases_are_refused() {
 }
 
 #[test]
-fn while_all_is_well_nothing_is_done() {
+fn healthy_cluster_needs_no_action() {
     let state = serving(SyncMode::Quorum);
-    assert!(assert_rule(&coordinator_view(N2, &state, all_well()), "holder-is-well").is_empty());
+    assert!(assert_rule(&coordinator_view(N2, &state, healthy_reports()), "holder-is-well").is_empty());
 }
 
 #[test]
-fn a_silent_holder_is_not_deposed_before_a_majority_says_that_it_is_free() {
+fn release_waits_for_majority_of_expired_promises() {
     let state = serving(SyncMode::Quorum);
-    let mut reports = all_well();
+    let mut reports = healthy_reports();
     reports[1].voter.bound_for = Duration::ZERO;
     let mut view = coordinator_view(N2, &state, reports);
     let actions = assert_rule(&view, "ask-the-voters");
@@ -123,29 +123,29 @@ fn a_silent_holder_is_not_deposed_before_a_majority_says_that_it_is_free() {
 }
 
 #[test]
-fn after_an_outage_the_lease_may_resume_but_a_dead_leader_is_replaced_at_once() {
+fn release_is_delayed_unless_previous_leader_was_primary() {
     let state = serving(SyncMode::Quorum);
     for (previous, waited_ms, releases) in [(N1, 0, true), (N2, 0, false), (N3, 0, false), (N3, 500, true)] {
-        let mut view = coordinator_view(N2, &state, all_well());
+        let mut view = coordinator_view(N2, &state, healthy_reports());
         view.memory
-            .took_over(previous, &state, N2, MonoTime(NOW.0 - waited_ms));
+            .on_leader_change(previous, &state, N2, MonoTime(NOW.0 - waited_ms));
         view.memory.bound = [N2, N3].map(|node| (node, (NOW, Duration::ZERO))).into();
         assert_eq!(decide(&view).rule == "begin-release", releases, "{previous}");
     }
 }
 
 #[test]
-fn a_receipt_begins_the_release_at_once() {
+fn receipt_starts_release_immediately() {
     let state = serving(SyncMode::Quorum);
-    let mut view = coordinator_view(N2, &state, all_well());
+    let mut view = coordinator_view(N2, &state, healthy_reports());
     view.memory.receipt = Some(receipt());
     assert_rule(&view, "begin-release");
 }
 
 #[test]
-fn the_receipt_of_a_former_life_does_not_depose_the_present_one() {
+fn ignores_receipt_of_previous_incarnation() {
     let state = serving(SyncMode::Quorum);
-    let mut reports = all_well();
+    let mut reports = healthy_reports();
     reports[0].incarnation = 2;
     let mut view = coordinator_view(N2, &state, reports);
     view.memory.receipt = Some(receipt());
@@ -153,25 +153,25 @@ fn the_receipt_of_a_former_life_does_not_depose_the_present_one() {
 }
 
 #[test]
-fn the_node_that_is_furthest_becomes_the_primary() {
+fn promotes_most_advanced_node() {
     let state = serving(SyncMode::Quorum);
-    let view = after_the_fence(&state, &[(N2, told(2, 300)), (N3, told(2, 301))]);
+    let view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 301))]);
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_eq!((change.to, change.cause), (N3, Cause::Failover));
     assert_eq!((change.sync.k, change.sync.members.len()), (1, 1));
 }
 
 #[test]
-fn a_failed_holder_with_a_longer_tail_is_left_out_where_the_others_have_all_commits() {
+fn failed_primary_is_skipped_if_standbys_have_commits() {
     let state = serving(SyncMode::Quorum);
     let view = after_the_fence(
         &state,
-        &[(N1, told(2, 900)), (N2, told(2, 300)), (N3, told(2, 300))],
+        &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
     );
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_eq!(change.to, N2);
     assert!(change.released.contains_key(&N1), "its vote still counts");
-    let view = after_the_fence(&state, &[(N1, told(2, 900)), (N2, told(2, 300))]);
+    let view = after_the_fence(&state, &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300))]);
     assert_eq!(
         granted(assert_rule(&view, "grant-epoch")).to,
         N1,
@@ -180,30 +180,30 @@ fn a_failed_holder_with_a_longer_tail_is_left_out_where_the_others_have_all_comm
 }
 
 #[test]
-fn a_node_in_maintenance_that_is_ahead_does_not_stop_the_others() {
+fn advanced_node_in_maintenance_does_not_block_failover() {
     let mut state = serving(SyncMode::Quorum);
     state.maintenance.insert(N1);
     let view = after_the_fence(
         &state,
-        &[(N1, told(2, 900)), (N2, told(2, 300)), (N3, told(2, 300))],
+        &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
     );
     assert_eq!(granted(assert_rule(&view, "grant-epoch")).to, N2);
 }
 
 #[test]
-fn no_automatic_failover_while_degraded_and_the_reason_is_told() {
+fn degraded_mode_blocks_failover_with_reason() {
     let mut state = serving(SyncMode::Quorum);
     state.sync = vec![crate::fixtures::rule(1, N1, 0, &[])];
-    let view = after_the_fence(&state, &[(N2, told(2, 300)), (N3, told(2, 300))]);
+    let view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     let decision = decide(&view);
     assert_eq!(decision.rule, "wait-for-the-gate");
-    let shut: Vec<&str> = decision
+    let blocked: Vec<&str> = decision
         .reasons
         .iter()
         .filter(|r| !r.open)
         .map(|r| r.id.as_str())
         .collect();
-    assert_eq!(shut, ["acknowledged-commits-are-kept"]);
+    assert_eq!(blocked, ["acknowledged-commits-are-kept"]);
 }
 
 #[test]
@@ -214,12 +214,12 @@ fn a_paused_cluster_stays_without_a_primary() {
         since: WallTime(0),
         until: None,
     });
-    let view = after_the_fence(&state, &[(N2, told(2, 300)), (N3, told(2, 300))]);
+    let view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     assert!(assert_rule(&view, "paused").is_empty());
 }
 
 #[test]
-fn only_failovers_that_follow_each_other_wait_and_each_waits_longer() {
+fn consecutive_failovers_back_off() {
     let mut state = serving(SyncMode::Quorum);
     state.epoch = Epoch(2);
     let mut view = coordinator_view(N2, &state, vec![report(N2, standby(at(2, 300), false))]);
@@ -239,9 +239,9 @@ fn only_failovers_that_follow_each_other_wait_and_each_waits_longer() {
 }
 
 #[test]
-fn a_coordinator_asks_again_for_pledges_that_do_not_suffice() {
+fn repeats_release_request_if_pledges_are_insufficient() {
     let state = serving(SyncMode::Quorum);
-    let mut view = after_the_fence(&state, &[(N2, told(2, 300))]);
+    let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 300))]);
     assert!(assert_rule(&view, "wait-for-the-gate").is_empty());
     view.memory.round.as_mut().expect("a round").asked = MonoTime(NOW.0 - 300);
     assert_rule(&view, "ask-release-again");
@@ -261,7 +261,7 @@ fn switching(mode: SyncMode) -> ClusterState {
 #[test]
 fn switchover_stops_the_old_primary_once_it_has_made_its_checkpoint() {
     let state = switching(SyncMode::Quorum);
-    let mut reports = all_well();
+    let mut reports = healthy_reports();
     let view = coordinator_view(N2, &state, reports.clone());
     assert!(assert_rule(&view, "switchover-preparing").is_empty());
     reports[0].prepared_for = Some(request("r"));
@@ -277,7 +277,7 @@ fn a_switchover_outlasts_its_deadline_only_while_the_primary_prepares_it() {
     let mut state = switching(SyncMode::Quorum);
     state.settings.switchover_deadline_ms = 0;
     for (preparing, rule) in [("r", "switchover-preparing"), ("earlier", "switchover-aborted")] {
-        let mut reports = all_well();
+        let mut reports = healthy_reports();
         reports[0].preparation = Some(agent_core::view::Preparation {
             request: request(preparing),
             checkpointing: true,
@@ -288,9 +288,9 @@ fn a_switchover_outlasts_its_deadline_only_while_the_primary_prepares_it() {
 }
 
 #[test]
-fn switchover_does_not_stop_the_old_primary_while_its_target_would_release_nothing() {
+fn switchover_waits_for_voter_quarantine() {
     let state = switching(SyncMode::Quorum);
-    let mut reports = all_well();
+    let mut reports = healthy_reports();
     reports[0].prepared_for = Some(request("r"));
     reports[2].voter.quarantine = Duration::from_millis(1);
     assert!(
@@ -310,8 +310,8 @@ fn switchover_does_not_stop_the_old_primary_while_its_target_would_release_nothi
 #[test]
 fn switchover_aborts_when_the_target_lags() {
     let state = switching(SyncMode::Quorum);
-    let mut reports = all_well();
-    reports[0] = well(
+    let mut reports = healthy_reports();
+    reports[0] = healthy_holder(
         N1,
         1,
         primary(at(2, 64 << 20), 100, 1, &[(N2, 64 << 20), (N3, 300)]),
@@ -329,18 +329,18 @@ fn switchover_aborts_when_the_target_lags() {
 }
 
 #[test]
-fn a_switchover_prefers_its_target_among_equals_and_never_loses_a_commit_for_it() {
+fn switchover_prefers_target_unless_it_lacks_commits() {
     let mut state = switching(SyncMode::Quorum);
     state.switchover.as_mut().expect("under way").phase = SwitchoverPhase::Stopping;
     let view = after_the_fence(
         &state,
-        &[(N1, told(2, 300)), (N2, told(2, 300)), (N3, told(2, 300))],
+        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
     );
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_eq!((change.to, change.cause), (N3, Cause::Switchover));
     let view = after_the_fence(
         &state,
-        &[(N1, told(2, 300)), (N2, told(2, 300)), (N3, told(2, 200))],
+        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 200))],
     );
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_ne!(change.to, N3);
@@ -348,11 +348,11 @@ fn a_switchover_prefers_its_target_among_equals_and_never_loses_a_commit_for_it(
 }
 
 #[test]
-fn nobody_waits_for_a_primary_that_fell_while_it_was_to_restart_in_its_place() {
+fn in_place_restart_waits_only_after_clean_shutdown() {
     let mut state = switching(SyncMode::Quorum);
     let running = state.switchover.as_mut().expect("under way");
     (running.phase, running.to) = (SwitchoverPhase::Stopping, N1);
-    let mut view = after_the_fence(&state, &[(N2, told(2, 300)), (N3, told(2, 300))]);
+    let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_ne!(change.to, N1);
     // The primary shut down cleanly as requested, and is about to return.
@@ -362,16 +362,16 @@ fn nobody_waits_for_a_primary_that_fell_while_it_was_to_restart_in_its_place() {
 }
 
 #[test]
-fn an_order_that_its_gate_never_lets_through_is_dropped() {
+fn drops_failover_request_blocked_by_gate() {
     let mut state = serving(SyncMode::Quorum);
-    let order = Command::OrderFailover {
+    let failover = Command::OrderFailover {
         request: request("r"),
         to: N2,
         accept_data_loss: false,
         at: WallTime(0),
     };
-    state.apply(&order).expect("an order");
-    let mut view = after_the_fence(&state, &[(N2, told(2, 200)), (N3, told(2, 300))]);
+    state.apply(&failover).expect("an order");
+    let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 200)), (N3, pledged_at(2, 300))]);
     assert_rule(&view, "wait-for-the-gate");
     view.memory.round.as_mut().expect("a round").started = MonoTime(NOW.0 - 30_000);
     let actions = assert_rule(&view, "failover-order-dropped");
@@ -382,29 +382,29 @@ fn an_order_that_its_gate_never_lets_through_is_dropped() {
 }
 
 #[test]
-fn a_loss_is_accepted_only_where_there_is_no_way_without_one() {
+fn accepts_data_loss_only_if_unavoidable() {
     let mut state = serving(SyncMode::Quorum);
-    let order = Command::OrderFailover {
+    let failover = Command::OrderFailover {
         request: request("r"),
         to: N2,
         accept_data_loss: true,
         at: WallTime(0),
     };
-    state.apply(&order).expect("an order");
+    state.apply(&failover).expect("an order");
     let may_lose = |pledges: &[_]| {
         let view = after_the_fence(&state, pledges);
         let change = granted(assert_rule(&view, "grant-epoch"));
         assert_eq!((change.to, change.cause), (N2, Cause::ManualFailover));
         change.may_lose_bytes
     };
-    assert_eq!(may_lose(&[(N2, told(2, 300)), (N3, told(2, 300))]), None);
-    assert!(may_lose(&[(N2, told(2, 200)), (N3, told(2, 300))]).is_some());
+    assert_eq!(may_lose(&[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]), None);
+    assert!(may_lose(&[(N2, pledged_at(2, 200)), (N3, pledged_at(2, 300))]).is_some());
 }
 
 #[test]
-fn stray_pledge_is_mended_and_the_holder_goes_on() {
+fn repairs_orphaned_pledge_without_changing_primary() {
     let state = serving(SyncMode::Quorum);
-    let mut reports = all_well();
+    let mut reports = healthy_reports();
     reports[2].pledge = Epoch(2);
     let mut view = coordinator_view(N2, &state, reports);
     view.memory.stray_pledge_since = Some(MonoTime(NOW.0 - 10_000));
@@ -421,12 +421,12 @@ fn stray_pledge_is_mended_and_the_holder_goes_on() {
 }
 
 #[test]
-fn cold_start_brings_back_a_holder_whose_commits_nobody_else_has() {
+fn cold_start_regrants_holder_with_unreplicated_commits() {
     let mut state = serving(SyncMode::Quorum);
     state.sync = vec![crate::fixtures::rule(1, N1, 0, &[])];
     let mut view = after_the_fence(
         &state,
-        &[(N1, told(2, 300)), (N2, told(2, 200)), (N3, told(2, 200))],
+        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 200)), (N3, pledged_at(2, 200))],
     );
     view.reports.reports.insert(N1, (NOW, report(N1, down()).into()));
     assert_eq!(granted(assert_rule(&view, "grant-epoch")).to, N1);

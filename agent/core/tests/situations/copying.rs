@@ -2,15 +2,15 @@
 
 use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
-use agent_core::decide::node::{BackupSight, NodeAction, NodeView, Rung, decide};
+use agent_core::decide::node::{RestorableBackup, NodeAction, NodeView, CopySource, decide};
 use agent_core::pg::{ControlState, Lsn, TimelineId};
 use agent_core::view::{NodeReport, Server, Upstream};
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 
-fn backup() -> BackupSight {
-    BackupSight {
+fn backup() -> RestorableBackup {
+    RestorableBackup {
         id: "b1".to_owned(),
         timeline: TimelineId(2),
         start: Lsn(150),
@@ -58,13 +58,13 @@ fn source(view: &NodeView<'_>) -> String {
 }
 
 #[test]
-fn a_backup_spares_both_servers() {
+fn prefers_restoring_a_backup() {
     let state = serving(SyncMode::Quorum);
     assert_eq!(source(&empty(&state, 300)), "backup b1");
 }
 
 #[test]
-fn nobody_copies_before_somebody_has_looked_for_a_backup() {
+fn waits_for_backup_lookup_before_copying() {
     let state = serving(SyncMode::Quorum);
     let mut view = empty(&state, 300);
     view.backup = None;
@@ -72,18 +72,18 @@ fn nobody_copies_before_somebody_has_looked_for_a_backup() {
 }
 
 #[test]
-fn without_a_fitting_backup_a_standby_is_copied() {
+fn copies_standby_without_suitable_backup() {
     let state = serving(SyncMode::Quorum);
     let mut view = empty(&state, 300);
     view.backup = Some(None);
     assert_eq!(source(&view), "n3", "there is none");
-    view.backup = Some(Some(BackupSight {
+    view.backup = Some(Some(RestorableBackup {
         timeline: TimelineId(1),
         stop: Lsn(101),
         ..backup()
     }));
     assert_eq!(source(&view), "n3", "it was taken beyond the fork");
-    view.backup = Some(Some(BackupSight {
+    view.backup = Some(Some(RestorableBackup {
         timeline: TimelineId(1),
         start: Lsn(50),
         stop: Lsn(100),
@@ -97,22 +97,22 @@ fn without_a_fitting_backup_a_standby_is_copied() {
         "there is more WAL to replay than a copy has bytes"
     );
     let mut far = empty(&state, 300 * MIB);
-    far.backup = Some(Some(BackupSight {
+    far.backup = Some(Some(RestorableBackup {
         bytes: 400 * MIB,
         ..backup()
     }));
     assert_eq!(source(&far), "backup b1", "a copy would cost more");
     let mut failed = empty(&state, 300);
-    failed.memory.failed_rungs.insert(Rung::Repository);
+    failed.memory.failed_rungs.insert(CopySource::Repository);
     assert_eq!(source(&failed), "n3");
 }
 
 #[test]
-fn the_primary_is_copied_where_no_standby_will_do() {
+fn copies_primary_without_suitable_standby() {
     let mut state = serving(SyncMode::Quorum);
     let mut view = empty(&state, 300);
     view.backup = Some(None);
-    view.memory.failed_rungs.insert(Rung::Standby);
+    view.memory.failed_rungs.insert(CopySource::Standby);
     assert_eq!(source(&view), "n1", "the copy of a standby failed");
     let decision = decide(&view);
     assert!(
@@ -122,26 +122,26 @@ fn the_primary_is_copied_where_no_standby_will_do() {
             .any(|reason| reason.found.contains("copy from a standby failed")),
         "{decision:?}"
     );
-    let alone = |peers: Vec<NodeReport>| {
+    let source_with_peers = |peers: Vec<NodeReport>| {
         let mut view = empty(&state, 300);
         view.backup = Some(None);
         view.peers = peers.into_iter().map(Into::into).collect();
         source(&view)
     };
-    assert_eq!(alone(Vec::new()), "n1");
+    assert_eq!(source_with_peers(Vec::new()), "n1");
     assert_eq!(
-        alone(vec![following(0)]),
+        source_with_peers(vec![following(0)]),
         "n1",
         "it follows under the name of an older epoch"
     );
     assert_eq!(
-        alone(vec![report(N3, standby(at(2, 300), false))]),
+        source_with_peers(vec![report(N3, standby(at(2, 300), false))]),
         "n1",
         "it does not stream"
     );
-    let mut ailing = following(1);
-    ailing.pg.as_mut().expect("has a server").vitals.crashes = 5;
-    assert_eq!(alone(vec![ailing]), "n1");
+    let mut unhealthy = following(1);
+    unhealthy.pg.as_mut().expect("has a server").vitals.crashes = 5;
+    assert_eq!(source_with_peers(vec![unhealthy]), "n1");
     state.maintenance.insert(N3);
     let mut view = empty(&state, 300);
     view.backup = Some(None);
@@ -149,7 +149,7 @@ fn the_primary_is_copied_where_no_standby_will_do() {
 }
 
 #[test]
-fn a_copy_that_failed_is_not_repeated_at_once() {
+fn failed_copy_backs_off() {
     let state = serving(SyncMode::Quorum);
     let mut view = empty(&state, 300);
     view.memory.job_failed_at = Some(NOW);

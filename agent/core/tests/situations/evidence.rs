@@ -2,12 +2,12 @@
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, down, node_view, nodes, report, round, rule, serving, standby,
-    told, well,
+    pledged_at, healthy_holder,
 };
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, EpochChange, Rejected, Release, SyncMode, SyncRule, gate,
+    Applied, Cause, ClusterState, Command, EpochChange, Rejected, Release, SyncMode, SyncRule, promotion_gate,
 };
-use agent_core::decide::cluster::{self, Word};
+use agent_core::decide::cluster::{self, PrimaryWalEstimate};
 use agent_core::decide::node::{self, NodeAction};
 use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::{ControlState, TimelineId};
@@ -20,23 +20,23 @@ const LEVEL: Command = Command::RaiseLevel {
 };
 
 /// Returns the ID of the node's original data directory.
-fn first(node: NodeId) -> Option<DataId> {
+fn original_data_id(node: NodeId) -> Option<DataId> {
     Some(DataId(u32::try_from(node.0).expect("a small number")))
 }
 
-fn with(data: Option<DataId>, release: Release) -> Release {
+fn with_data(data: Option<DataId>, release: Release) -> Release {
     Release { data, ..release }
 }
 
-fn naming(rule: SyncRule) -> SyncRule {
-    rule.naming(first)
+fn with_data_ids(rule: SyncRule) -> SyncRule {
+    rule.with_data_ids(original_data_id)
 }
 
 /// Returns a cluster in which n1 holds epoch 1, commits wait for n2 or n3, and rules list data IDs.
-fn naming_data(mode: SyncMode) -> ClusterState {
+fn cluster_with_data_ids(mode: SyncMode) -> ClusterState {
     let mut state = serving(mode);
     state.apply(&LEVEL).expect("a higher level");
-    state.sync = vec![naming(rule(1, N1, 1, &[N2, N3]))];
+    state.sync = vec![with_data_ids(rule(1, N1, 1, &[N2, N3]))];
     state
 }
 
@@ -53,15 +53,15 @@ fn grant(state: &ClusterState, to: NodeId, released: &[(NodeId, Release)]) -> Ep
         why: "a test".to_owned(),
         released: released.iter().copied().collect(),
         receipt: None,
-        sync: naming(rule(state.epoch.next().0, to, 1, &followers)),
+        sync: with_data_ids(rule(state.epoch.next().0, to, 1, &followers)),
         may_lose_bytes: None,
         at: WallTime(0),
         decided: None,
     }
 }
 
-fn shut(state: &ClusterState, change: &EpochChange) -> Vec<String> {
-    let gates = gate::check(state, change);
+fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
+    let gates = promotion_gate::check(state, change);
     gates
         .into_iter()
         .filter(|gate| !gate.open)
@@ -71,53 +71,53 @@ fn shut(state: &ClusterState, change: &EpochChange) -> Vec<String> {
 
 /// Commits a grant as the coordinator does.
 fn commit(state: &mut ClusterState, change: EpochChange) {
-    let gates = gate::check(state, &change);
-    assert!(gate::is_open(&gates), "{gates:?}");
-    let change = change.decided_in(state, &gates);
+    let gates = promotion_gate::check(state, &change);
+    assert!(promotion_gate::all_passed(&gates), "{gates:?}");
+    let change = change.with_gate_decision(state, &gates);
     state
         .apply(&Command::ChangeEpoch(Box::new(change)))
         .expect("it was decided in this state");
 }
 
 #[test]
-fn a_standby_whose_data_were_replaced_does_not_stand_for_what_the_old_ones_acknowledged() {
-    let mut state = naming_data(SyncMode::Strict);
-    state.sync = vec![naming(rule(1, N1, 1, &[N2]))];
-    let pledged = |data| [(N2, with(data, told(2, 300))), (N3, Release::at(None))];
-    assert_eq!(shut(&state, &grant(&state, N2, &pledged(first(N2)))), [""; 0]);
+fn replaced_data_does_not_count_for_old_commits() {
+    let mut state = cluster_with_data_ids(SyncMode::Strict);
+    state.sync = vec![with_data_ids(rule(1, N1, 1, &[N2]))];
+    let pledged = |data| [(N2, with_data(data, pledged_at(2, 300))), (N3, Release::at(None))];
+    assert_eq!(blocked_checks(&state, &grant(&state, N2, &pledged(original_data_id(N2)))), [""; 0]);
     for other in [Some(DataId(99)), None] {
         assert_eq!(
-            shut(&state, &grant(&state, N2, &pledged(other))),
+            blocked_checks(&state, &grant(&state, N2, &pledged(other))),
             ["acknowledged-commits-are-kept"]
         );
     }
 }
 
 #[test]
-fn a_timeline_that_nobody_was_granted_is_never_the_furthest() {
-    let state = naming_data(SyncMode::Quorum);
+fn ungranted_timeline_blocks_promotion() {
+    let state = cluster_with_data_ids(SyncMode::Quorum);
     let change = grant(
         &state,
         N3,
         &[
-            (N2, with(first(N2), told(2, 300))),
-            (N3, with(first(N3), told(7, 100))),
+            (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+            (N3, with_data(original_data_id(N3), pledged_at(7, 100))),
         ],
     );
-    assert_eq!(shut(&state, &change), ["timelines-were-granted"]);
+    assert_eq!(blocked_checks(&state, &change), ["timelines-were-granted"]);
 }
 
 #[test]
-fn the_number_of_a_timeline_that_somebody_began_by_hand_is_not_granted_again() {
-    let mut state = naming_data(SyncMode::Quorum);
-    let strayed = Release {
+fn grant_skips_manually_created_timeline() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
+    let diverged = Release {
         newest_timeline: Some(TimelineId(3)),
         ..Release::default()
     };
     let released = [
-        (N1, strayed),
-        (N2, with(first(N2), told(2, 300))),
-        (N3, with(first(N3), told(2, 300))),
+        (N1, diverged),
+        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &released);
     commit(&mut state, change);
@@ -125,70 +125,70 @@ fn the_number_of_a_timeline_that_somebody_began_by_hand_is_not_granted_again() {
 }
 
 #[test]
-fn who_was_granted_an_epoch_with_everything_has_it_although_nobody_else_is_left() {
-    let mut state = naming_data(SyncMode::Quorum);
+fn grant_position_proves_earlier_commits() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let both = [
-        (N2, with(first(N2), told(2, 300))),
-        (N3, with(first(N3), told(2, 250))),
+        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 250))),
     ];
     let change = grant(&state, N2, &both);
     commit(&mut state, change);
     // n2 was never promoted. n1 and n3 have lost their disks.
-    let alone = [(N2, with(first(N2), told(2, 300))), (N3, Release::at(None))];
-    assert_eq!(shut(&state, &grant(&state, N2, &alone)), [""; 0]);
+    let only_n2 = [(N2, with_data(original_data_id(N2), pledged_at(2, 300))), (N3, Release::at(None))];
+    assert_eq!(blocked_checks(&state, &grant(&state, N2, &only_n2)), [""; 0]);
     // Any node that has reached the grant's position has those commits. A node behind it may not.
     let never = (
         N2,
-        with(
-            first(N2),
+        with_data(
+            original_data_id(N2),
             Release {
                 left_out: true,
-                ..told(2, 300)
+                ..pledged_at(2, 300)
             },
         ),
     );
-    let other = |lsn| [never, (N3, with(first(N3), told(2, lsn)))];
-    assert_eq!(shut(&state, &grant(&state, N3, &other(300))), [""; 0]);
+    let other = |lsn| [never, (N3, with_data(original_data_id(N3), pledged_at(2, lsn)))];
+    assert_eq!(blocked_checks(&state, &grant(&state, N3, &other(300))), [""; 0]);
     assert_eq!(
-        shut(&state, &grant(&state, N3, &other(299))),
+        blocked_checks(&state, &grant(&state, N3, &other(299))),
         ["acknowledged-commits-are-kept"]
     );
 }
 
 #[test]
-fn a_holder_that_comes_back_with_other_data_does_not_prove_that_it_was_never_promoted() {
-    let mut state = naming_data(SyncMode::Quorum);
+fn replaced_data_does_not_prove_holder_was_unpromoted() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let both = [
-        (N2, with(first(N2), told(2, 300))),
-        (N3, with(first(N3), told(2, 300))),
+        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &both);
     commit(&mut state, change);
     let holder = |data| {
         [
-            (N2, with(data, told(2, 200))),
-            (N1, with(first(N1), told(2, 300))),
+            (N2, with_data(data, pledged_at(2, 200))),
+            (N1, with_data(original_data_id(N1), pledged_at(2, 300))),
         ]
     };
-    assert_eq!(shut(&state, &grant(&state, N1, &holder(first(N2)))), [""; 0]);
+    assert_eq!(blocked_checks(&state, &grant(&state, N1, &holder(original_data_id(N2)))), [""; 0]);
     assert_eq!(
-        shut(&state, &grant(&state, N1, &holder(Some(DataId(99))))),
+        blocked_checks(&state, &grant(&state, N1, &holder(Some(DataId(99))))),
         ["acknowledged-commits-are-kept"]
     );
 }
 
 #[test]
-fn a_grant_that_was_decided_before_something_changed_is_refused() {
-    let mut state = naming_data(SyncMode::Quorum);
+fn rejects_grant_decided_on_outdated_state() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let both = [
-        (N2, with(first(N2), told(2, 300))),
-        (N3, with(first(N3), told(2, 300))),
+        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &both);
-    let gates = gate::check(&state, &change);
-    let decided = change.clone().decided_in(&state, &gates);
+    let gates = promotion_gate::check(&state, &change);
+    let decided = change.clone().with_gate_decision(&state, &gates);
     let begin = Command::SyncBegin {
-        rule: naming(rule(1, N1, 1, &[N3])),
+        rule: with_data_ids(rule(1, N1, 1, &[N3])),
         after: state.sync[0].clone(),
         at: WallTime(0),
     };
@@ -205,8 +205,8 @@ fn a_grant_that_was_decided_before_something_changed_is_refused() {
 }
 
 #[test]
-fn what_a_note_or_a_rollout_changes_does_not_hold_a_failover_up() {
-    let mut state = naming_data(SyncMode::Quorum);
+fn notes_do_not_invalidate_pending_grant() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let before = state.revision;
     let note = Command::Note {
         kind: "a-test".to_owned(),
@@ -220,7 +220,7 @@ fn what_a_note_or_a_rollout_changes_does_not_hold_a_failover_up() {
 }
 
 #[test]
-fn a_state_of_level_0_is_written_as_the_version_before_wrote_it() {
+fn level_0_state_keeps_previous_format() {
     let state = serving(SyncMode::Quorum);
     let text = serde_json::to_string(&state).expect("plain data");
     for new in ["\"level\":", "\"revision\":", "\"data\":", "\"decided\":"] {
@@ -231,19 +231,19 @@ fn a_state_of_level_0_is_written_as_the_version_before_wrote_it() {
 }
 
 #[test]
-fn a_holder_whose_data_were_replaced_is_not_promoted_in_its_epoch() {
-    let mut state = naming_data(SyncMode::Quorum);
+fn holder_with_replaced_data_is_not_promoted() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let both = [
-        (N2, with(first(N2), told(2, 300))),
-        (N3, with(first(N3), told(2, 300))),
+        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &both);
     commit(&mut state, change);
     // An older copy may be exactly at the grant's position, yet lack everything written since.
-    let decided = |data, strayed: Option<&str>| {
+    let decided = |data, diverged: Option<&str>| {
         let mut pg = standby(at(2, 300), false);
         pg.data = data;
-        pg.strayed = strayed.map(str::to_owned);
+        pg.strayed = diverged.map(str::to_owned);
         let decision = node::decide(&node_view(N2, &state, pg));
         (
             decision.rule,
@@ -251,87 +251,87 @@ fn a_holder_whose_data_were_replaced_is_not_promoted_in_its_epoch() {
         )
     };
     let other = ("not-the-data-that-were-granted".to_owned(), true);
-    assert_eq!(decided(first(N2), None), ("prepare-promotion".to_owned(), false));
+    assert_eq!(decided(original_data_id(N2), None), ("prepare-promotion".to_owned(), false));
     assert_eq!(decided(Some(DataId(99)), None), other);
-    assert_eq!(decided(first(N2), Some("pg_promote")), other);
+    assert_eq!(decided(original_data_id(N2), Some("pg_promote")), other);
 }
 
 #[test]
-fn a_later_grant_does_not_cover_a_timeline_that_was_begun_by_hand() {
-    let mut state = naming_data(SyncMode::Quorum);
+fn later_grant_does_not_legitimize_manual_timeline() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
     // n1 does not report that its server was promoted manually, for which PostgreSQL picks timeline 3.
     let released = [
         (N1, Release::at(None)),
-        (N2, with(first(N2), told(2, 300))),
-        (N3, with(first(N3), told(2, 300))),
+        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &released);
     commit(&mut state, change);
     assert_eq!(state.timeline, TimelineId(6));
     let mut control = down().control.expect("it has data");
-    for (timeline, strayed) in [(2, false), (3, true), (5, true), (6, false)] {
+    for (timeline, diverged) in [(2, false), (3, true), (5, true), (6, false)] {
         control.state = ControlState::InProduction;
         control.timeline = TimelineId(timeline);
-        assert_eq!(state.wrote_without_a_grant(N2, &control), strayed, "{timeline}");
+        assert_eq!(state.wrote_without_a_grant(N2, &control), diverged, "{timeline}");
     }
 }
 
 #[test]
-fn an_asynchronous_failover_needs_word_of_the_primarys_end_from_shortly_before_its_silence() {
+fn async_failover_needs_recent_end_of_wal() {
     let mut state = serving(SyncMode::Async);
     state.sync = vec![rule(1, N1, 0, &[])];
     state.settings.max_lag_bytes = 100;
-    let decided = |state: &ClusterState, word| {
+    let decided = |state: &ClusterState, known_end| {
         let reports = vec![
             report(N2, standby(at(2, 300), false)),
             report(N3, standby(at(2, 300), false)),
         ];
         let mut view = coordinator_view(N2, state, reports);
-        view.memory.round = Some(round(2, &[(N2, told(2, 300)), (N3, told(2, 300))]));
-        view.memory.word = word;
+        view.memory.round = Some(round(2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]));
+        view.memory.word = known_end;
         cluster::decide(&view).rule
     };
-    let word = |end, lived| Word {
+    let known_end = |end, lived| PrimaryWalEstimate {
         end: Some(at(2, end)),
         told: Some(MonoTime(NOW.0 - 5_000)),
         lived: Some(MonoTime(NOW.0 - lived)),
     };
-    assert_eq!(decided(&state, word(400, 4_900)), "grant-epoch");
-    assert_eq!(decided(&state, word(401, 4_900)), "wait-for-the-gate");
+    assert_eq!(decided(&state, known_end(400, 4_900)), "grant-epoch");
+    assert_eq!(decided(&state, known_end(401, 4_900)), "wait-for-the-gate");
     assert_eq!(
-        decided(&state, word(400, 3_000)),
+        decided(&state, known_end(400, 3_000)),
         "wait-for-the-gate",
         "the primary kept writing after it lost contact with the coordinator"
     );
     state.promotion = None;
     assert_eq!(
-        decided(&state, Word::default()),
+        decided(&state, PrimaryWalEstimate::default()),
         "wait-for-the-gate",
         "a missing promotion record does not prove that nothing was written"
     );
 }
 
 #[test]
-fn an_older_copy_in_the_place_of_the_primarys_data_tells_nothing_of_its_end() {
-    let state = naming_data(SyncMode::Async);
-    let heard = |data| {
+fn replaced_data_does_not_reveal_end_of_wal() {
+    let state = cluster_with_data_ids(SyncMode::Async);
+    let end_after_report = |data| {
         let mut server = standby(at(2, 300), false);
         server.data = data;
         let mut view = coordinator_view(N2, &state, vec![report(N1, server)]);
         let reports = view.reports.clone();
-        view.memory.hear(&state, &reports);
+        view.memory.record_reports(&state, &reports);
         view.memory.word.known_end()
     };
-    assert_eq!(heard(first(N1)), Some(at(2, 300)));
-    assert_eq!(heard(Some(DataId(99))), None);
-    assert_eq!(heard(None), None);
+    assert_eq!(end_after_report(original_data_id(N1)), Some(at(2, 300)));
+    assert_eq!(end_after_report(Some(DataId(99))), None);
+    assert_eq!(end_after_report(None), None);
 }
 
 #[test]
-fn the_feature_level_rises_only_when_all_agents_understood_it_at_one_moment() {
+fn level_rises_only_with_simultaneous_support() {
     let state = serving(SyncMode::Quorum);
     let mut reports = vec![
-        well(N1, 1, crate::fixtures::primary(at(2, 300), 100, 1, &[])),
+        healthy_holder(N1, 1, crate::fixtures::primary(at(2, 300), 100, 1, &[])),
         report(N2, standby(at(2, 300), true)),
         report(N3, standby(at(2, 300), true)),
     ];
@@ -349,83 +349,83 @@ fn the_feature_level_rises_only_when_all_agents_understood_it_at_one_moment() {
 
 #[test]
 fn an_accepted_loss_is_not_extended_by_the_next_failover() {
-    let mut state = naming_data(SyncMode::Quorum);
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let released = [
-        (N2, with(first(N2), told(2, 300))),
-        (N3, with(first(N3), told(2, 100))),
+        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
     ];
-    let ordered = EpochChange {
+    let manual = EpochChange {
         cause: Cause::ManualFailover,
         may_lose_bytes: Some(0),
         ..grant(&state, N2, &released)
     };
-    commit(&mut state, ordered);
+    commit(&mut state, manual);
     // n2 fails before n3 has followed it. The loss of what n3 lacks was never accepted.
-    let left = |lsn| [(N1, Release::at(None)), (N3, with(first(N3), told(2, lsn)))];
+    let left = |lsn| [(N1, Release::at(None)), (N3, with_data(original_data_id(N3), pledged_at(2, lsn)))];
     assert_eq!(
-        shut(&state, &grant(&state, N3, &left(100))),
+        blocked_checks(&state, &grant(&state, N3, &left(100))),
         ["acknowledged-commits-are-kept"]
     );
-    assert_eq!(shut(&state, &grant(&state, N3, &left(300))), [""; 0]);
+    assert_eq!(blocked_checks(&state, &grant(&state, N3, &left(300))), [""; 0]);
 }
 
 #[test]
-fn an_accepted_loss_that_never_came_about_is_no_proof() {
-    let mut state = naming_data(SyncMode::Quorum);
+fn unused_lossy_grant_proves_nothing() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let behind = [
-        (N2, with(first(N2), told(2, 100))),
-        (N3, with(first(N3), told(2, 100))),
+        (N2, with_data(original_data_id(N2), pledged_at(2, 100))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
     ];
-    let ordered = EpochChange {
+    let manual = EpochChange {
         cause: Cause::ManualFailover,
         may_lose_bytes: Some(200),
         ..grant(&state, N2, &behind)
     };
-    commit(&mut state, ordered);
+    commit(&mut state, manual);
     // n2 fails before its promotion, and n1 continues with all of its data.
     let back = [
-        (N1, with(first(N1), told(2, 300))),
-        (N3, with(first(N3), told(2, 100))),
+        (N1, with_data(original_data_id(N1), pledged_at(2, 300))),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
     ];
     let back = grant(&state, N1, &back);
     commit(&mut state, back);
-    let without_it = [(N2, Release::at(None)), (N3, with(first(N3), told(2, 100)))];
+    let without_it = [(N2, Release::at(None)), (N3, with_data(original_data_id(N3), pledged_at(2, 100)))];
     assert_eq!(
-        shut(&state, &grant(&state, N3, &without_it)),
+        blocked_checks(&state, &grant(&state, N3, &without_it)),
         ["acknowledged-commits-are-kept"]
     );
 }
 
 #[test]
-fn what_was_received_of_a_line_that_was_left_counts_for_nothing() {
+fn wal_beyond_fork_does_not_reduce_lag() {
     // n1 was granted epoch 1 at 100 on timeline 1, and writes on timeline 2.
     let state = serving(SyncMode::Async);
     let end = at(2, 5_000);
-    assert_eq!(state.lacks(at(2, 4_000), end), Some(1_000));
-    assert_eq!(state.lacks(at(1, 80), end), Some(4_920));
+    assert_eq!(state.missing_bytes(at(2, 4_000), end), Some(1_000));
+    assert_eq!(state.missing_bytes(at(1, 80), end), Some(4_920));
     assert_eq!(
-        state.lacks(at(1, 9_000), end),
+        state.missing_bytes(at(1, 9_000), end),
         Some(4_900),
         "further, and not nearer"
     );
-    assert_eq!(state.lacks(at(3, 10), end), Some(0));
+    assert_eq!(state.missing_bytes(at(3, 10), end), Some(0));
     let mut forgetful = state;
     forgetful.history.clear();
-    assert_eq!(forgetful.lacks(at(1, 9_000), end), None);
+    assert_eq!(forgetful.missing_bytes(at(1, 9_000), end), None);
 }
 
 #[test]
-fn a_node_that_lost_wal_since_its_grant_proves_nothing_about_earlier_commits() {
-    let mut state = naming_data(SyncMode::Quorum);
-    let pledge = |node, lsn| (node, with(first(node), told(2, lsn)));
+fn node_behind_its_grant_proves_nothing() {
+    let mut state = cluster_with_data_ids(SyncMode::Quorum);
+    let pledge = |node, lsn| (node, with_data(original_data_id(node), pledged_at(2, lsn)));
     let change = grant(&state, N2, &[pledge(N2, 300), pledge(N3, 250)]);
     commit(&mut state, change);
     // n2 alone may have acknowledged the commits between 250 and 300.
     let short = grant(&state, N3, &[pledge(N2, 200), pledge(N3, 250)]);
-    assert_eq!(shut(&state, &short), ["acknowledged-commits-are-kept"]);
+    assert_eq!(blocked_checks(&state, &short), ["acknowledged-commits-are-kept"]);
     let old_primary = grant(&state, N1, &[pledge(N1, 300), pledge(N2, 200)]);
-    assert_eq!(shut(&state, &old_primary), [""; 0]);
+    assert_eq!(blocked_checks(&state, &old_primary), [""; 0]);
     // The first grant of a standby cluster has no earlier rules.
     state.sync.retain(|rule| rule.primary == N2);
-    assert_eq!(shut(&state, &short), ["acknowledged-commits-are-kept"]);
+    assert_eq!(blocked_checks(&state, &short), ["acknowledged-commits-are-kept"]);
 }

@@ -4,7 +4,7 @@ use agent_core::cluster::{
     Cause, ClusterState, Command, EpochChange, Member, MemberKind, Release, Secrets, Settings, SyncMode,
     SyncRule,
 };
-use agent_core::decide::cluster::{CoordinatorMemory, CoordinatorView, Round};
+use agent_core::decide::cluster::{CoordinatorMemory, CoordinatorView, ReleaseRound};
 use agent_core::decide::node::{Conf, LeaseView, NodeMemory, NodeView};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::pg::{ControlFile, ControlState, Lsn, Position, SystemId, TimelineHistory, TimelineId};
@@ -52,7 +52,7 @@ pub fn request(id: &str) -> RequestId {
 }
 
 /// Returns a bootstrapped cluster with three voters and no epoch.
-pub fn founded(mode: SyncMode) -> ClusterState {
+pub fn bootstrapped(mode: SyncMode) -> ClusterState {
     let mut state = ClusterState::default();
     let members = [(N1, "n1"), (N2, "n2"), (N3, "n3")];
     let command = Command::Found {
@@ -89,7 +89,7 @@ pub fn rule(epoch: u64, primary: NodeId, k: u32, members: &[NodeId]) -> SyncRule
 
 /// Returns a cluster in which n1 is the primary of epoch 1 on timeline 2, and commits wait for either n2 or n3.
 pub fn serving(mode: SyncMode) -> ClusterState {
-    let mut state = founded(mode);
+    let mut state = bootstrapped(mode);
     let choose = Command::ChooseCreator {
         node: N1,
         at: WallTime(0),
@@ -104,7 +104,7 @@ pub fn serving(mode: SyncMode) -> ClusterState {
         to: N1,
         cause: Cause::Creation,
         why: "it has the database".to_owned(),
-        released: BTreeMap::from([(N1, told(1, 100))]),
+        released: BTreeMap::from([(N1, pledged_at(1, 100))]),
         receipt: None,
         sync: rule(1, N1, 1, &[N2, N3]),
         may_lose_bytes: None,
@@ -123,7 +123,7 @@ pub fn serving(mode: SyncMode) -> ClusterState {
     state
 }
 
-pub fn told(timeline: u32, lsn: u64) -> Release {
+pub fn pledged_at(timeline: u32, lsn: u64) -> Release {
     Release::at(Some(at(timeline, lsn)))
 }
 
@@ -297,7 +297,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
 }
 
 /// Returns the report of a healthy lease holder.
-pub fn well(node: NodeId, epoch: u64, pg: PgObservation) -> NodeReport {
+pub fn healthy_holder(node: NodeId, epoch: u64, pg: PgObservation) -> NodeReport {
     NodeReport {
         holder: Some(HolderReport {
             epoch: Epoch(epoch),
@@ -334,8 +334,8 @@ pub fn coordinator_view<'a>(
 }
 
 /// Returns a release round that started a second ago and has received `released`, with no reply pending.
-pub fn round(epoch: u64, released: &[(NodeId, Release)]) -> Round {
-    Round {
+pub fn round(epoch: u64, released: &[(NodeId, Release)]) -> ReleaseRound {
+    ReleaseRound {
         epoch: Epoch(epoch),
         started: MonoTime(NOW.0 - 1_000),
         asked: MonoTime(NOW.0 - 10),

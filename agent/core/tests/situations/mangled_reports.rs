@@ -1,9 +1,9 @@
 //! Tests decisions against corrupted reports, which could come from another version, a broken agent or another program.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, node_view, primary, report, round, serving, standby, told, well,
+    N1, N2, N3, at, coordinator_view, node_view, primary, report, round, serving, standby, pledged_at, healthy_holder,
 };
-use agent_core::cluster::{Command, SyncMode, gate};
+use agent_core::cluster::{Command, SyncMode, promotion_gate};
 use agent_core::decide;
 use agent_core::decide::cluster::ClusterAction;
 use agent_core::view::NodeReport;
@@ -12,7 +12,7 @@ use proptest::prelude::*;
 /// Generates corrupted reports of a healthy cluster, keeping those that still deserialize.
 fn mangled() -> impl Strategy<Value = Vec<NodeReport>> {
     let texts: Vec<_> = [
-        well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
+        healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
         report(N2, standby(at(2, 300), true)),
         report(N3, standby(at(2, 300), false)),
     ]
@@ -30,7 +30,7 @@ fn mangled() -> impl Strategy<Value = Vec<NodeReport>> {
 proptest! {
     /// A grant also requires releases, which are requested from each node separately.
     #[test]
-    fn no_report_moves_the_coordinator_to_a_grant_by_itself(reports in mangled(), me in 0..2_usize) {
+    fn reports_alone_never_cause_a_grant(reports in mangled(), me in 0..2_usize) {
         let state = serving(SyncMode::Quorum);
         let view = coordinator_view([N2, N3][me], &state, reports);
         let decision = decide::cluster::decide(&view);
@@ -43,26 +43,26 @@ proptest! {
     }
 
     #[test]
-    fn with_releases_every_grant_passes_its_gate_whatever_is_reported(
+    fn grants_pass_the_gate_despite_corrupt_reports(
         reports in mangled(),
         lsns in (0..400_u64, 0..400_u64),
     ) {
         let mut state = serving(SyncMode::Quorum);
         let mut view = coordinator_view(N2, &state, reports);
-        view.memory.round = Some(round(2, &[(N2, told(2, lsns.0)), (N3, told(2, lsns.1))]));
+        view.memory.round = Some(round(2, &[(N2, pledged_at(2, lsns.0)), (N3, pledged_at(2, lsns.1))]));
         let decision = decide::cluster::decide(&view);
         let granted = decision.actions.into_iter().find_map(|action| match action {
             ClusterAction::Propose(Command::ChangeEpoch(change)) => Some(change),
             _ => None,
         });
         if let Some(change) = granted {
-            prop_assert!(gate::is_open(&gate::check(&state, &change)), "{:?}", change);
+            prop_assert!(promotion_gate::all_passed(&promotion_gate::check(&state, &change)), "{:?}", change);
             prop_assert!(state.apply(&Command::ChangeEpoch(change)).is_ok());
         }
     }
 
     #[test]
-    fn a_node_decides_whatever_the_others_report(reports in mangled(), holder in any::<bool>()) {
+    fn node_decides_despite_corrupt_reports(reports in mangled(), holder in any::<bool>()) {
         let state = serving(SyncMode::Quorum);
         let (me, own) = if holder {
             (N1, primary(at(2, 300), 100, 1, &[(N2, 300)]))

@@ -1,7 +1,7 @@
 //! Tests a node's decisions about its server.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, at, configured, down, founded, node_view, observed, primary, report, request, rule,
+    N1, N2, N3, NOW, at, configured, down, bootstrapped, node_view, observed, primary, report, request, rule,
     serving, standby,
 };
 use agent_core::cluster::{Command, Pause, SyncMode, SyncRule};
@@ -14,19 +14,19 @@ use agent_core::view::Server;
 /// Returns the rule that fires and the variant name of each action.
 fn rule_and_actions(view: &NodeView<'_>) -> (String, Vec<String>) {
     let decision = decide(view);
-    let words = decision
+    let names = decision
         .actions
         .iter()
         .map(|action| format!("{action:?}"))
         .map(|text| text.split([' ', '(', '{']).next().unwrap_or_default().to_owned());
-    (decision.rule.clone(), words.collect())
+    (decision.rule.clone(), names.collect())
 }
 
 #[track_caller]
 fn assert_decides(view: &NodeView<'_>, rule: &str, actions: &[&str]) {
-    let (fired, did) = rule_and_actions(view);
+    let (fired, actual) = rule_and_actions(view);
     assert_eq!(fired, rule);
-    assert_eq!(did, actions);
+    assert_eq!(actual, actions);
 }
 
 fn writable_conf(names: &str) -> Conf {
@@ -44,7 +44,7 @@ fn writable_conf(names: &str) -> Conf {
 }
 
 #[test]
-fn a_data_directory_of_another_cluster_is_refused_and_not_touched() {
+fn foreign_data_directory_is_left_untouched() {
     let state = serving(SyncMode::Quorum);
     let mut pg = down();
     pg.control.as_mut().expect("has data").system_id = SystemId(7);
@@ -53,7 +53,7 @@ fn a_data_directory_of_another_cluster_is_refused_and_not_touched() {
 
 #[test]
 fn the_creator_creates_and_the_others_wait() {
-    let mut state = founded(SyncMode::Quorum);
+    let mut state = bootstrapped(SyncMode::Quorum);
     state.creator = Some(N1);
     let empty = || observed(Server::NoData, ControlState::ShutDown, 1);
     assert_decides(
@@ -65,7 +65,7 @@ fn the_creator_creates_and_the_others_wait() {
 }
 
 #[test]
-fn a_synchronous_set_that_somebody_else_has_changed_is_put_right_before_anything_else() {
+fn restores_externally_changed_sync_setting() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N1, &state, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]));
     configured(&mut view, writable_conf("ANY 1 (\"n2_e1\", \"n3_e1\")"));
@@ -92,7 +92,7 @@ fn a_standby_becomes_primary_only_with_a_valid_lease() {
 }
 
 #[test]
-fn nothing_can_be_acknowledged_by_whoever_is_told_to_leave_recovery_by_somebody_else() {
+fn rule_is_unsatisfiable_until_promotion() {
     let mut state = serving(SyncMode::Async);
     state.promotion = None;
     let mut view = node_view(N1, &state, standby(at(1, 100), false));
@@ -118,7 +118,7 @@ fn a_holder_that_lost_wal_since_its_grant_is_not_promoted() {
 }
 
 #[test]
-fn a_server_that_was_promoted_and_fell_back_needs_an_epoch_of_its_own() {
+fn demoted_primary_needs_new_epoch() {
     let state = serving(SyncMode::Quorum);
     assert_decides(
         &node_view(N1, &state, standby(at(2, 300), false)),
@@ -144,7 +144,7 @@ fn after_the_fence_the_server_starts_as_a_standby_and_waits() {
 }
 
 #[test]
-fn primary_cut_off_from_the_majority_is_ended_when_nobody_confirms_it() {
+fn fences_primary_whose_lease_is_not_confirmed() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N1, &state, primary(at(2, 300), 100, 1, &[]));
     view.lease.valid = false;
@@ -161,14 +161,14 @@ fn primary_cut_off_from_the_majority_is_ended_when_nobody_confirms_it() {
 }
 
 #[test]
-fn a_writable_server_of_a_node_that_does_not_hold_the_epoch_is_ended() {
+fn fences_writable_server_without_epoch() {
     let state = serving(SyncMode::Quorum);
     let view = node_view(N2, &state, primary(at(1, 300), 50, 0, &[]));
     assert_decides(&view, "writable-without-the-epoch", &["Fence", "MarkStrayed"]);
 }
 
 #[test]
-fn data_that_somebody_wrote_to_without_a_grant_is_marked_before_it_is_started_and_then_rewound() {
+fn ungranted_writes_are_marked_then_rewound() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
     let control = view.pg.control.as_mut().expect("it has data");
@@ -182,7 +182,7 @@ fn data_that_somebody_wrote_to_without_a_grant_is_marked_before_it_is_started_an
 }
 
 #[test]
-fn what_was_written_on_a_timeline_with_the_number_of_a_granted_one_is_copied_anew() {
+fn ungranted_writes_on_granted_timeline_force_reinit() {
     let mut state = serving(SyncMode::Quorum);
     let mut next = state.history[0].clone();
     (next.epoch, next.timeline) = (Epoch(2), TimelineId(3));
@@ -201,7 +201,7 @@ fn what_was_written_on_a_timeline_with_the_number_of_a_granted_one_is_copied_ane
 }
 
 #[test]
-fn a_grant_that_an_agent_may_not_know_of_yet_is_waited_for_before_data_count_as_strayed() {
+fn waits_for_unknown_grant_before_marking_diverged() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
     view.pg.control.as_mut().expect("it has data").state = ControlState::InProduction;
@@ -213,7 +213,7 @@ fn a_grant_that_an_agent_may_not_know_of_yet_is_waited_for_before_data_count_as_
 }
 
 #[test]
-fn a_copy_that_was_never_started_has_the_control_file_of_its_source_and_has_not_strayed() {
+fn unstarted_copy_is_not_diverged() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
     view.pg.control.as_mut().expect("it has data").state = ControlState::InProduction;
@@ -222,7 +222,7 @@ fn a_copy_that_was_never_started_has_the_control_file_of_its_source_and_has_not_
 }
 
 #[test]
-fn a_primary_that_crashed_before_its_first_checkpoint_has_not_strayed() {
+fn crash_before_first_checkpoint_is_not_divergence() {
     let state = serving(SyncMode::Quorum);
     let mut pg = down();
     pg.control.as_mut().expect("it has data").timeline = TimelineId(1);
@@ -230,7 +230,7 @@ fn a_primary_that_crashed_before_its_first_checkpoint_has_not_strayed() {
 }
 
 #[test]
-fn a_pledged_standby_is_cut_off_and_stays_so() {
+fn pledged_standby_disconnects_from_upstream() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, standby(at(2, 300), true));
     view.pledge = Epoch(2);
@@ -255,7 +255,7 @@ fn standby_ahead_of_the_new_primary_is_rewound() {
 }
 
 #[test]
-fn standby_on_the_line_of_the_new_primary_follows_without_a_rewind() {
+fn standby_before_fork_follows_without_rewind() {
     let mut state = serving(SyncMode::Quorum);
     state.granted_at = Some(at(1, 100));
     let mut view = node_view(N2, &state, standby(at(1, 100), false));
@@ -266,18 +266,18 @@ fn standby_on_the_line_of_the_new_primary_follows_without_a_rewind() {
 }
 
 #[test]
-fn a_rewind_waits_until_the_new_primary_has_its_timeline_on_disk() {
+fn rewind_waits_for_checkpoint_on_new_primary() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
     view.memory.diverged = Some(Epoch(1));
-    let mut young = primary(at(2, 300), 100, 1, &[]);
-    young.control.as_mut().expect("has data").timeline = agent_core::pg::TimelineId(1);
-    view.holder = Some(report(N1, young).into());
+    let mut new_primary = primary(at(2, 300), 100, 1, &[]);
+    new_primary.control.as_mut().expect("has data").timeline = agent_core::pg::TimelineId(1);
+    view.holder = Some(report(N1, new_primary).into());
     assert_decides(&view, "wait-to-rewind", &[]);
 }
 
 #[test]
-fn in_strict_mode_the_first_copy_is_made_before_the_gate_is_open() {
+fn strict_mode_copies_before_first_commit() {
     let mut state = serving(SyncMode::Strict);
     state.promotion = None;
     let mut view = node_view(N2, &state, observed(Server::NoData, ControlState::ShutDown, 1));
@@ -334,7 +334,7 @@ fn with_all_standbys_there_is_nothing_to_do() {
 }
 
 #[test]
-fn a_lost_standby_leaves_the_set_when_its_time_is_over_and_not_before() {
+fn lost_standby_leaves_sync_set_after_timeout() {
     let state = serving(SyncMode::Quorum);
     let mut view = steady(&state, BOTH, &[(N2, 300)]);
     view.memory.absent_since.insert(NodeId(3), MonoTime(NOW.0 - 999));
@@ -382,7 +382,7 @@ fn without_standbys_quorum_degrades_and_strict_waits() {
 }
 
 #[test]
-fn a_new_rule_is_recorded_before_the_server_is_told() {
+fn new_rule_is_recorded_before_it_is_configured() {
     let mut state = serving(SyncMode::Quorum);
     state.sync.push(rule(1, N1, 1, &[N2]));
     assert_decides(
@@ -393,7 +393,7 @@ fn a_new_rule_is_recorded_before_the_server_is_told() {
 }
 
 #[test]
-fn an_old_rule_is_dropped_only_when_the_mark_is_everywhere() {
+fn old_rule_is_dropped_after_marker_is_confirmed() {
     let mut state = serving(SyncMode::Quorum);
     let newer = rule(1, N1, 1, &[N2]);
     state.sync.push(newer.clone());
@@ -406,7 +406,7 @@ fn an_old_rule_is_dropped_only_when_the_mark_is_everywhere() {
 }
 
 #[test]
-fn the_gate_opens_by_a_row_before_clients_are_served() {
+fn first_commit_precedes_accepting_writes() {
     let state = serving(SyncMode::Quorum);
     let mut view = steady(&state, BOTH, &[(N2, 300), (NodeId(3), 300)]);
     view.memory.gate = None;
@@ -414,7 +414,7 @@ fn the_gate_opens_by_a_row_before_clients_are_served() {
 }
 
 #[test]
-fn in_a_switchover_the_old_primary_makes_its_checkpoint_and_then_stops() {
+fn switchover_checkpoints_then_stops_primary() {
     let mut state = serving(SyncMode::Quorum);
     let start = Command::StartSwitchover {
         request: request("r"),
@@ -441,15 +441,15 @@ fn in_a_switchover_the_old_primary_makes_its_checkpoint_and_then_stops() {
 }
 
 #[test]
-fn a_primary_that_is_ordered_to_yield_is_ended() {
+fn manual_failover_fences_primary_once_target_is_ready() {
     let mut state = serving(SyncMode::Quorum);
-    let order = Command::OrderFailover {
+    let failover = Command::OrderFailover {
         request: request("r"),
         to: N2,
         accept_data_loss: false,
         at: WallTime(0),
     };
-    state.apply(&order).expect("an order");
+    state.apply(&failover).expect("an order");
     let mut view = steady(&state, BOTH, &[(N2, 300)]);
     assert_decides(&view, "primary-serves", &[]);
     view.peers = vec![report(N2, down()).into()];
@@ -459,8 +459,8 @@ fn a_primary_that_is_ordered_to_yield_is_ended() {
 }
 
 #[test]
-fn data_that_a_rewind_has_left_half_done_is_never_started() {
-    let mut ahead = founded(SyncMode::Quorum);
+fn partially_rewound_data_is_never_started() {
+    let mut ahead = bootstrapped(SyncMode::Quorum);
     ahead.creator = Some(N1);
     let mut view = node_view(N1, &ahead, down());
     view.memory.broken = true;
@@ -480,7 +480,7 @@ fn data_that_a_rewind_has_left_half_done_is_never_started() {
 }
 
 #[test]
-fn a_holder_whose_server_does_not_start_makes_room_for_another() {
+fn fences_holder_whose_server_cannot_start() {
     let mut state = serving(SyncMode::Quorum);
     state.promotion = None;
     state.timeline = agent_core::pg::TimelineId(3);
@@ -491,36 +491,36 @@ fn a_holder_whose_server_does_not_start_makes_room_for_another() {
 }
 
 #[test]
-fn rewound_data_get_what_they_lack_from_whoever_took_over_from_their_source() {
+fn rewound_standby_gets_wal_from_successor() {
     let mut state = serving(SyncMode::Quorum);
     state.timeline = agent_core::pg::TimelineId(3);
     // The data needs WAL of timeline 2 up to LSN 200.
-    let lacking = |server| {
+    let needing_wal = |server| {
         let mut pg = observed(server, ControlState::InArchiveRecovery, 2);
         pg.control.as_mut().expect("has data").min_recovery = agent_core::pg::Lsn(200);
         pg
     };
-    let mut view = node_view(N2, &state, lacking(Server::Down));
+    let mut view = node_view(N2, &state, needing_wal(Server::Down));
     view.memory.rewound = true;
     assert_decides(&view, "compare-with-the-primary", &[]);
 
-    let left_at = |lsn| Some(report(N1, primary(at(3, 300), lsn, 1, &[])));
-    view.holder = left_at(250).map(Into::into);
+    let primary_forked_at = |lsn| Some(report(N1, primary(at(3, 300), lsn, 1, &[])));
+    view.holder = primary_forked_at(250).map(Into::into);
     assert_decides(&view, "start-to-complete", &["Start"]);
     // The server was started without an upstream or for a lost primary. It accepts no connections yet, so it must be
     // restarted to change that.
-    view.pg = lacking(Server::Starting);
+    view.pg = needing_wal(Server::Starting);
     assert_decides(&view, "stop-to-complete", &["Stop"]);
 
     // The missing WAL was lost with the rewind source. A second rewind would not detect the pages already copied.
-    view.holder = left_at(150).map(Into::into);
+    view.holder = primary_forked_at(150).map(Into::into);
     view.memory.diverged = Some(Epoch(1));
     assert_decides(&view, "stop-to-complete", &["Stop"]);
-    view.pg = lacking(Server::Down);
+    view.pg = needing_wal(Server::Down);
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
 
     // A pledge to the next epoch also applies here.
-    view.holder = left_at(250).map(Into::into);
+    view.holder = primary_forked_at(250).map(Into::into);
     view.memory.diverged = None;
     view.pledge = Epoch(2);
     assert_decides(&view, "pledged", &[]);

@@ -3,7 +3,7 @@
 
 use crate::fixtures::*;
 use agent_core::cluster::{
-    ClusterState, Command, SyncMode, Transfer, UPGRADE_LEVEL, UpgradeAct, UpgradeOrder, UpgradePhase, gate,
+    ClusterState, Command, SyncMode, TransferMode, UPGRADE_LEVEL, UpgradeCommand, UpgradeRequest, UpgradePhase, promotion_gate,
 };
 use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
 use agent_core::decide::node::{NodeAction, decide};
@@ -15,38 +15,38 @@ use std::time::Duration;
 
 const AT: WallTime = WallTime(0);
 
-fn does(state: &mut ClusterState, act: UpgradeAct) -> Result<(), String> {
+fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) -> Result<(), String> {
     let command = Command::Upgrade {
-        request: Some(request("u")).filter(|_| matches!(act, UpgradeAct::Begin { .. })),
-        act: Box::new(act),
+        request: Some(request("u")).filter(|_| matches!(upgrade_command, UpgradeCommand::Begin { .. })),
+        act: Box::new(upgrade_command),
         at: AT,
     };
     state.apply(&command).map(drop).map_err(|error| error.to_string())
 }
 
 fn reach(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), String> {
-    let act = UpgradeAct::Reach {
+    let upgrade_command = UpgradeCommand::Reach {
         id: request("u"),
         epoch: state.epoch,
         turn: state.clients.turn,
         phase,
     };
-    does(state, act)
+    apply_upgrade(state, upgrade_command)
 }
 
-fn order(state: &mut ClusterState, order: UpgradeOrder) -> Result<(), String> {
-    does(state, UpgradeAct::Order { order })
+fn request_action(state: &mut ClusterState, action: UpgradeRequest) -> Result<(), String> {
+    apply_upgrade(state, UpgradeCommand::Order { order: action })
 }
 
-fn stopped(state: &mut ClusterState, nodes: &[NodeId]) -> Result<(), String> {
+fn report_stopped(state: &mut ClusterState, nodes: &[NodeId]) -> Result<(), String> {
     let released = crate::fixtures::nodes(nodes);
     let id = request("u");
-    does(state, UpgradeAct::Stopped { id, released })
+    apply_upgrade(state, UpgradeCommand::Stopped { id, released })
 }
 
-fn ended(state: &mut ClusterState, node: NodeId) {
+fn report_ended(state: &mut ClusterState, node: NodeId) {
     let id = request("u");
-    does(state, UpgradeAct::Ended { id, node }).expect("an upgrade is there");
+    apply_upgrade(state, UpgradeCommand::Ended { id, node }).expect("an upgrade is there");
 }
 
 fn phase(state: &ClusterState) -> UpgradePhase {
@@ -56,76 +56,76 @@ fn phase(state: &ClusterState) -> UpgradePhase {
 fn ready() -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = UPGRADE_LEVEL;
-    let begin = UpgradeAct::Begin {
+    let begin = UpgradeCommand::Begin {
         to: 18,
         bin_dir: None,
         port_offset: 1,
         password: "x".into(),
-        transfer: Some(Transfer::Link),
+        transfer: Some(TransferMode::Link),
         copies_files: false,
         options: Default::default(),
     };
-    does(&mut state, begin).expect("nothing is in the way");
+    apply_upgrade(&mut state, begin).expect("nothing is in the way");
     reach(&mut state, UpgradePhase::Ready).expect("pg_upgrade found nothing");
     state
 }
 
 fn converting() -> ClusterState {
     let mut state = ready();
-    order(&mut state, UpgradeOrder::Cutover).expect("it is ready");
+    request_action(&mut state, UpgradeRequest::Cutover).expect("it is ready");
     reach(&mut state, UpgradePhase::Stopping).expect("it was ordered");
-    stopped(&mut state, &[N1, N3]).expect("a majority");
+    report_stopped(&mut state, &[N1, N3]).expect("a majority");
     state
 }
 
 /// Returns whether the upgrade allows another node of this cluster to be promoted.
 fn may_be_granted(state: &ClusterState) -> bool {
-    let change = crate::gate::change(N2, &[(N1, told(2, 300)), (N2, told(2, 300))]);
-    let shut = gate::check(state, &change);
-    !shut
+    let change = crate::gate::change(N2, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
+    let checks = promotion_gate::check(state, &change);
+    !checks
         .iter()
         .any(|reason| !reason.open && reason.id == "no-upgrade-in-the-way")
 }
 
 #[test]
-fn one_side_serves_or_none() {
+fn at_most_one_cluster_accepts_writes() {
     let mut state = ready();
     assert!(
         reach(&mut state, UpgradePhase::Stopping).is_err(),
         "nobody has ordered it"
     );
-    order(&mut state, UpgradeOrder::Cutover).expect("it is ready");
+    request_action(&mut state, UpgradeRequest::Cutover).expect("it is ready");
     assert!(may_be_granted(&state));
     reach(&mut state, UpgradePhase::Stopping).expect("it was ordered");
-    assert!(stopped(&mut state, &[N3]).is_err(), "one of three voters");
+    assert!(report_stopped(&mut state, &[N3]).is_err(), "one of three voters");
     assert!(
         reach(&mut state, UpgradePhase::Switched).is_err(),
         "the old primary may still write"
     );
-    stopped(&mut state, &[N1, N3]).expect("a majority");
+    report_stopped(&mut state, &[N1, N3]).expect("a majority");
     assert!(!may_be_granted(&state));
 
     reach(&mut state, UpgradePhase::Switched).expect("pg_upgrade is done");
     assert!(!may_be_granted(&state) && state.clients.refused.is_some());
     assert!(
-        order(&mut state, UpgradeOrder::Abort).is_err(),
+        request_action(&mut state, UpgradeRequest::Abort).is_err(),
         "only a rollback says what is lost"
     );
-    order(&mut state, UpgradeOrder::Rollback).expect("the new version serves");
-    ended(&mut state, N1);
-    ended(&mut state, N1);
+    request_action(&mut state, UpgradeRequest::Rollback).expect("the new version serves");
+    report_ended(&mut state, N1);
+    report_ended(&mut state, N1);
     assert!(!may_be_granted(&state), "two of the new agents may have a lease");
-    ended(&mut state, N2);
+    report_ended(&mut state, N2);
     assert_eq!(phase(&state), UpgradePhase::Aborting);
     assert!(may_be_granted(&state) && state.clients.refused.is_none());
 
     // The old primary's files now belong to the new version, whatever position it has reported.
-    let back = crate::gate::change(N1, &[(N1, told(2, 300)), (N2, told(2, 300))]);
-    assert!(!gate::is_open(&gate::check(&state, &back)));
+    let to_old_primary = crate::gate::change(N1, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
+    assert!(!promotion_gate::all_passed(&promotion_gate::check(&state, &to_old_primary)));
     let mut view = coordinator_view(N2, &state, Vec::new());
     view.memory.round = Some(round(
         2,
-        &[(N1, told(2, 300)), (N2, told(2, 300)), (N3, told(2, 300))],
+        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
     ));
     let decided = decide_for_all(&view);
     let Some(ClusterAction::Propose(Command::ChangeEpoch(change))) = decided.actions.first() else {
@@ -135,29 +135,29 @@ fn one_side_serves_or_none() {
 }
 
 #[test]
-fn what_is_undone_leaves_the_old_version_serving_and_says_why() {
+fn reverted_upgrade_keeps_old_version_and_reason() {
     let mut state = converting();
-    let note = UpgradeAct::Note {
+    let note = UpgradeCommand::Note {
         id: request("u"),
         text: "no room".to_owned(),
         order_dropped: false,
         pause_ms: None,
     };
-    does(&mut state, note).expect("an upgrade is there");
+    apply_upgrade(&mut state, note).expect("an upgrade is there");
     reach(&mut state, UpgradePhase::Building).expect("the upgrade is reverted");
     assert!(may_be_granted(&state));
     let upgrade = state.upgrade.as_ref().expect("an upgrade");
     assert_eq!((upgrade.note.as_deref(), upgrade.order), (Some("no room"), None));
 
     let mut state = converting();
-    order(&mut state, UpgradeOrder::Abort).expect("nothing of the new version serves yet");
+    request_action(&mut state, UpgradeRequest::Abort).expect("nothing of the new version serves yet");
     assert!(may_be_granted(&state));
 }
 
 #[test]
-fn the_primary_shuts_down_and_its_standbys_have_everything_before_they_stop() {
+fn primary_shuts_down_before_standbys_stop() {
     let mut state = ready();
-    order(&mut state, UpgradeOrder::Cutover).expect("it is ready");
+    request_action(&mut state, UpgradeRequest::Cutover).expect("it is ready");
     reach(&mut state, UpgradePhase::Stopping).expect("it was ordered");
     let serving = || primary(at(2, 300), 100, 1, &[(N2, 300)]);
     let first =
@@ -179,23 +179,23 @@ fn the_primary_shuts_down_and_its_standbys_have_everything_before_they_stop() {
 }
 
 #[test]
-fn clients_do_not_wait_for_a_node_that_has_died_with_pg_upgrade() {
+fn upgrade_is_reverted_if_converting_node_dies() {
     let state = converting();
     let view = |after: u64| {
         let mut view = coordinator_view(N2, &state, Vec::new());
         view.now = NOW.plus(Duration::from_secs(after));
         view.memory.epoch_since = Some(NOW);
-        view.memory.round = Some(round(2, &[(N2, told(2, 300)), (N3, told(2, 300))]));
+        view.memory.round = Some(round(2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]));
         view
     };
     let early = decide_for_all(&view(20));
     assert!(early.actions.is_empty(), "{early:?}");
     let late = decide_for_all(&view(40));
-    let Some(ClusterAction::Propose(undoes)) = late.actions.first() else {
+    let Some(ClusterAction::Propose(revert)) = late.actions.first() else {
         panic!("{late:?}");
     };
     let mut state = state.clone();
-    state.apply(undoes).expect("nothing has changed since");
+    state.apply(revert).expect("nothing has changed since");
     assert_eq!(phase(&state), UpgradePhase::Building);
     assert!(may_be_granted(&state));
 }

@@ -1,7 +1,7 @@
 //! Tests how the coordinator records the errors of the procedures that it executes.
 
-use crate::fixtures::{N1, N2, N3, at, down, node_view, observed, primary, report, well};
-use crate::procedures::{AT, control, first, healthy, proposal, started};
+use crate::fixtures::{N1, N2, N3, at, down, node_view, observed, primary, report, healthy_holder};
+use crate::procedures::{AT, control, first_state, healthy, proposal, started};
 use agent_core::cluster::ProcedureState::{NeedsOperator, Running};
 use agent_core::cluster::{
     ClusterState, Command, ErrorClass, Pause, ProcedureControl, StepError, SwitchoverPhase,
@@ -47,28 +47,28 @@ fn error(state: &ClusterState) -> Option<&StepError> {
 }
 
 #[test]
-fn a_lasting_error_needs_an_operator_until_it_is_resumed_or_gone() {
+fn persistent_error_needs_operator_until_resumed() {
     let mut state = started("restart");
     let broken = failing("could not start the server");
     settle(&mut state, 0, &broken);
     assert_eq!((settle(&mut state, 2, &broken), error(&state)), (0, None));
     assert_eq!(settle(&mut state, 3, &broken), 1);
     let expected = StepError::retry("node \"n2\": could not start the server");
-    assert_eq!((error(&state), first(&state)), (Some(&expected), Running));
+    assert_eq!((error(&state), first_state(&state)), (Some(&expected), Running));
     assert_eq!(settle(&mut state, 5, &failing("another message")), 0);
     assert_eq!(settle(&mut state, 122, &broken), 0);
     assert_eq!(settle(&mut state, 123, &broken), 1);
-    assert_eq!(first(&state), NeedsOperator);
+    assert_eq!(first_state(&state), NeedsOperator);
 
     control(&mut state, ProcedureControl::Resume).unwrap();
     settle(&mut state, 124, &broken);
-    assert_eq!((error(&state), first(&state)), (Some(&expected), Running));
+    assert_eq!((error(&state), first_state(&state)), (Some(&expected), Running));
     settle(&mut state, 125, &down());
     assert_eq!(error(&state), None);
 }
 
 #[test]
-fn every_kind_that_waits_for_a_node_shows_what_is_wrong() {
+fn waiting_procedures_report_node_errors() {
     for kind in [
         "switchover",
         "scheduled",
@@ -106,7 +106,7 @@ fn a_long_attempt_or_a_long_message_changes_nothing() {
     };
     assert_eq!(settle(&mut state, 5, &pg), 1);
     assert_eq!(settle(&mut state, 100, &pg), 0);
-    assert_eq!(first(&state), Running);
+    assert_eq!(first_state(&state), Running);
 }
 
 #[test]
@@ -150,9 +150,9 @@ fn a_stopped_primary_yields_to_a_manual_failover_during_a_pause() {
 }
 
 #[test]
-fn a_reinit_does_not_wait_for_a_server_that_accepts_no_connections() {
+fn reinit_does_not_wait_for_unresponsive_server() {
     let state = started("reinit");
-    let holder = well(N1, 1, primary(at(2, 300), 100, 1, &[(N3, 300)]));
+    let holder = healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N3, 300)]));
     for server in [
         Server::Starting,
         Server::Unresponsive {
@@ -170,7 +170,7 @@ fn a_reinit_does_not_wait_for_a_server_that_accepts_no_connections() {
 }
 
 #[test]
-fn a_primary_that_hangs_at_its_shutdown_for_a_switchover_is_stopped() {
+fn switchover_shuts_down_unresponsive_primary() {
     let mut state = started("switchover");
     state.switchover.as_mut().unwrap().phase = SwitchoverPhase::Stopping;
     let why = "timeout".to_owned();
@@ -184,7 +184,7 @@ fn a_primary_that_hangs_at_its_shutdown_for_a_switchover_is_stopped() {
 }
 
 #[test]
-fn a_manual_failover_to_which_the_primary_does_not_yield_expires() {
+fn manual_failover_expires_if_primary_keeps_serving() {
     let mut state = started("manual-failover");
     let limit = state.settings.switchover_deadline_ms;
     let after = |state: &ClusterState, ms: u64| {
@@ -202,8 +202,8 @@ fn a_manual_failover_to_which_the_primary_does_not_yield_expires() {
 #[test]
 fn a_scheduled_restart_does_not_switch_over_long_after_its_window() {
     let mut state = started("restart");
-    let order = state.restart.as_mut().unwrap();
-    (order.due, order.left) = (Some(AT), [N1].into());
+    let restart = state.restart.as_mut().unwrap();
+    (restart.due, restart.left) = (Some(AT), [N1].into());
     let begin = proposal(&healthy(&state)).unwrap();
     state.apply(&begin).unwrap();
     assert!(matches!(

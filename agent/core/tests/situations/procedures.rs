@@ -1,22 +1,22 @@
 //! Tests procedure records, and the controls that apply to every kind.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, down, nodes, primary, request, rule, serving, standby, told, well,
+    N1, N2, N3, at, coordinator_view, down, nodes, primary, request, rule, serving, standby, pledged_at, healthy_holder,
 };
-use crate::restore::{reached, to};
+use crate::restore::{reached, target_lsn};
 use agent_core::cluster::ProcedureControl::{Cancel, Pause, Resume};
 use agent_core::cluster::ProcedureState::{
     Canceled, Failed, NeedsOperator, Paused, Running, Scheduled, Succeeded,
 };
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, Duty, DutyChange, DutyKind, EpochChange, FEATURE_LEVEL, OtherSite,
-    PlannedSwitchover, ProcedureAct, ProcedureControl, ProcedureState, Rejected, RestartAct, RestoreAct,
-    RolloutAct, RolloutPhase, RolloutPlan, RolloutStep, Secrets, SiteAct, SyncMode, UpgradeAct,
+    Applied, Cause, ClusterState, Command, JobRun, JobCommand, JobKind, EpochChange, FEATURE_LEVEL, SourceSite,
+    PlannedSwitchover, ProcedureCommand, ProcedureControl, ProcedureState, Rejected, RestartCommand, RestoreCommand,
+    RolloutCommand, RolloutPhase, RolloutPlan, RolloutStep, Secrets, SiteCommand, SyncMode, UpgradeCommand,
 };
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
 use agent_core::ids::{DataId, NodeId};
 use agent_core::pg::Lsn;
-use agent_core::rollout::{Move, next_move};
+use agent_core::rollout::{RolloutAction, next_move};
 use agent_core::time::WallTime;
 use agent_core::view::{PgObservation, Progress};
 use std::collections::BTreeMap;
@@ -67,25 +67,25 @@ pub fn start(kind: &str, id: &str) -> Command {
             at,
         },
         "restart" => {
-            let act = RestartAct::Order {
+            let command = RestartCommand::Order {
                 nodes: nodes(&[N2, N3]),
                 due: None,
                 in_place: false,
             };
-            Command::Restart { request, act, at }
+            Command::Restart { request, act: command, at }
         }
         "reinit" => {
-            let act = Box::new(ProcedureAct::RequestReinit {
+            let command = Box::new(ProcedureCommand::RequestReinit {
                 node: N2,
                 delete_old_data: false,
             });
-            Command::Procedure { request, act, at }
+            Command::Procedure { request, act: command, at }
         }
         "restore" => Command::Restore {
             request,
-            act: Box::new(RestoreAct::Begin {
+            act: Box::new(RestoreCommand::Begin {
                 node: N2,
-                target: to(150),
+                target: target_lsn(150),
             }),
             at,
         },
@@ -96,12 +96,12 @@ pub fn start(kind: &str, id: &str) -> Command {
             };
             Command::Rollout {
                 request,
-                act: Box::new(RolloutAct::Start { plan }),
+                act: Box::new(RolloutCommand::Start { plan }),
                 at,
             }
         }
         "upgrade" => {
-            let act = UpgradeAct::Begin {
+            let command = UpgradeCommand::Begin {
                 to: 18,
                 bin_dir: None,
                 port_offset: 1,
@@ -112,12 +112,12 @@ pub fn start(kind: &str, id: &str) -> Command {
             };
             Command::Upgrade {
                 request,
-                act: Box::new(act),
+                act: Box::new(command),
                 at,
             }
         }
         "site-follow" => {
-            let site = OtherSite {
+            let site = SourceSite {
                 servers: vec![("source".to_owned(), 5432)],
                 user: "site".to_owned(),
                 password: Default::default(),
@@ -126,7 +126,7 @@ pub fn start(kind: &str, id: &str) -> Command {
             };
             Command::Site {
                 request,
-                act: SiteAct::Follow { site },
+                act: SiteCommand::Follow { site },
                 at,
             }
         }
@@ -136,8 +136,8 @@ pub fn start(kind: &str, id: &str) -> Command {
             at,
         },
         "backup" => {
-            let duty = Duty {
-                kind: DutyKind::Backup,
+            let job = JobRun {
+                kind: JobKind::Backup,
                 id: id.0,
                 node: N3,
                 incarnation: 1,
@@ -146,7 +146,7 @@ pub fn start(kind: &str, id: &str) -> Command {
                 claimed_at: AT,
                 sealed: false,
             };
-            Command::Duty(Box::new(DutyChange::Claim { duty }))
+            Command::Duty(Box::new(JobCommand::Claim { duty: job }))
         }
         other => panic!("unknown kind {other}"),
     }
@@ -159,24 +159,24 @@ pub fn started(kind: &str) -> ClusterState {
     state
 }
 
-fn act(state: &mut ClusterState, act: ProcedureAct) -> Result<Applied, Rejected> {
+fn apply_procedure(state: &mut ClusterState, command: ProcedureCommand) -> Result<Applied, Rejected> {
     let request =
-        matches!(act, ProcedureAct::Control { .. }).then(|| request(&format!("r{}", state.requests.len())));
+        matches!(command, ProcedureCommand::Control { .. }).then(|| request(&format!("r{}", state.requests.len())));
     state.apply(&Command::Procedure {
         request,
-        act: Box::new(act),
+        act: Box::new(command),
         at: AT,
     })
 }
 
 pub fn control(state: &mut ClusterState, control: ProcedureControl) -> Result<Applied, String> {
-    act(state, ProcedureAct::Control { id: 1, control }).map_err(|rejected| match rejected {
+    apply_procedure(state, ProcedureCommand::Control { id: 1, control }).map_err(|rejected| match rejected {
         Rejected::Conflict { id, .. } => id,
         Rejected::Gate { .. } => panic!("{rejected}"),
     })
 }
 
-pub fn first(state: &ClusterState) -> ProcedureState {
+pub fn first_state(state: &ClusterState) -> ProcedureState {
     state.procedure_status(&state.procedures.records[0]).state
 }
 
@@ -186,7 +186,7 @@ fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
         to,
         cause,
         why: "test".to_owned(),
-        released: [(to, told(2, 150))].into(),
+        released: [(to, pledged_at(2, 150))].into(),
         receipt: None,
         sync: rule(state.epoch.0 + 1, to, 0, &[]),
         may_lose_bytes: None,
@@ -194,7 +194,7 @@ fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
         decided: None,
     };
     state
-        .apply(&Command::ChangeEpoch(Box::new(change.decided_in(state, &[]))))
+        .apply(&Command::ChangeEpoch(Box::new(change.with_gate_decision(state, &[]))))
         .unwrap();
 }
 
@@ -211,9 +211,9 @@ fn open_gate(state: &mut ClusterState) {
 
 pub fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
     let reports = vec![
-        well(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
-        well(N2, 1, standby(at(2, 300), true)),
-        well(N3, 1, standby(at(2, 300), true)),
+        healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
+        healthy_holder(N2, 1, standby(at(2, 300), true)),
+        healthy_holder(N3, 1, standby(at(2, 300), true)),
     ];
     CoordinatorView {
         wall: AT,
@@ -250,18 +250,18 @@ fn assert_records_match(state: &ClusterState, context: &str) {
 }
 
 #[test]
-fn every_kind_pauses_and_cancels_or_says_why_not() {
+fn every_kind_supports_or_rejects_pause_and_cancel() {
     for (kind, pauses, cancels) in KINDS {
         let mut state = started(kind);
         let initial = if kind == "scheduled" { Scheduled } else { Running };
         assert_eq!(
-            (state.procedures.records.len(), first(&state)),
+            (state.procedures.records.len(), first_state(&state)),
             (1, initial),
             "{kind}"
         );
         if pauses {
             assert_eq!(control(&mut state, Pause), Ok(Applied::Done), "{kind}");
-            assert_eq!(first(&state), Paused, "{kind}");
+            assert_eq!(first_state(&state), Paused, "{kind}");
             assert_eq!(proposal(&healthy(&state)), None, "{kind}");
             assert_eq!(control(&mut state, Resume), Ok(Applied::Done), "{kind}");
         } else {
@@ -271,7 +271,7 @@ fn every_kind_pauses_and_cancels_or_says_why_not() {
                 "{kind}"
             );
         }
-        assert_eq!(first(&state), initial, "{kind}");
+        assert_eq!(first_state(&state), initial, "{kind}");
         assert_eq!(control(&mut state, Resume), Ok(Applied::Unchanged), "{kind}");
         let expected = if cancels {
             Ok(Applied::Done)
@@ -281,7 +281,7 @@ fn every_kind_pauses_and_cancels_or_says_why_not() {
         assert_eq!(control(&mut state, Cancel), expected, "{kind}");
         // These two have to clean up first.
         if cancels && !["rollout", "upgrade"].contains(&kind) {
-            assert_eq!(first(&state), Canceled, "{kind}");
+            assert_eq!(first_state(&state), Canceled, "{kind}");
             assert_eq!(
                 control(&mut state, Cancel),
                 Err("procedure-ended".to_owned()),
@@ -294,7 +294,7 @@ fn every_kind_pauses_and_cancels_or_says_why_not() {
 }
 
 #[test]
-fn the_records_are_complete_for_every_pair_of_kinds_also_after_a_failover() {
+fn records_match_for_all_pairs_of_kinds() {
     for (one, ..) in KINDS {
         for (other, ..) in KINDS {
             let (mut state, context) = (started(one), format!("{one}, then {other}"));
@@ -318,7 +318,7 @@ fn the_records_are_complete_for_every_pair_of_kinds_also_after_a_failover() {
 }
 
 #[test]
-fn a_procedure_that_older_agents_started_gets_its_record_with_the_feature_level() {
+fn older_procedure_gets_record_when_level_rises() {
     for (kind, ..) in KINDS
         .into_iter()
         .filter(|(kind, ..)| !["reinit", "password-rotation"].contains(kind))
@@ -353,24 +353,24 @@ fn a_procedure_that_older_agents_started_gets_its_record_with_the_feature_level(
 }
 
 #[test]
-fn a_change_of_primary_succeeds_only_when_its_target_accepts_writes() {
+fn role_change_succeeds_once_target_accepts_writes() {
     for (kind, cause) in [
         ("switchover", Cause::Switchover),
         ("manual-failover", Cause::ManualFailover),
     ] {
         let mut state = started(kind);
         grant(&mut state, cause, N2);
-        assert_eq!(first(&state), Running);
+        assert_eq!(first_state(&state), Running);
         assert_eq!(control(&mut state, Cancel), Err("cannot-cancel".to_owned()));
         let mut replaced = state.clone();
         grant(&mut replaced, Cause::Failover, N3);
-        assert_eq!(first(&replaced), Failed);
+        assert_eq!(first_state(&replaced), Failed);
         open_gate(&mut state);
-        assert_eq!(first(&state), Succeeded);
+        assert_eq!(first_state(&state), Succeeded);
 
         let mut state = started(kind);
         grant(&mut state, Cause::Failover, N3);
-        assert_eq!(first(&state), Failed);
+        assert_eq!(first_state(&state), Failed);
     }
 }
 
@@ -384,31 +384,31 @@ fn with_data(data: Option<u32>, pg: PgObservation) -> PgObservation {
 #[test]
 fn a_reinit_replaces_the_data_directory_exactly_once() {
     let mut state = started("reinit");
-    let begin = |old| ProcedureAct::BeginReinit {
+    let begin = |old| ProcedureCommand::BeginReinit {
         node: N2,
         request: request("first"),
         old,
     };
     let mut canceled = state.clone();
     control(&mut canceled, Cancel).unwrap();
-    assert!(act(&mut canceled, begin(Some(DataId(7)))).is_err());
+    assert!(apply_procedure(&mut canceled, begin(Some(DataId(7)))).is_err());
 
     for old in [None, Some(7)] {
         let mut state = state.clone();
-        act(&mut state, begin(old.map(DataId))).unwrap();
+        apply_procedure(&mut state, begin(old.map(DataId))).unwrap();
         // After a crash before the rename, and after one during the copy.
         assert!(state.reinit_due(N2, &with_data(old, down())).is_some());
-        assert_eq!(act(&mut state, begin(old.map(DataId))), Ok(Applied::Unchanged));
+        assert_eq!(apply_procedure(&mut state, begin(old.map(DataId))), Ok(Applied::Unchanged));
         let copy = PgObservation {
             unrecovered: true,
             ..with_data(None, down())
         };
         assert!(state.reinit_due(N2, &copy).is_none());
         assert!(state.reinit_due(N2, &with_data(Some(8), down())).is_none());
-        assert!(act(&mut state, begin(Some(DataId(8)))).is_err());
+        assert!(apply_procedure(&mut state, begin(Some(DataId(8)))).is_err());
     }
 
-    act(&mut state, begin(Some(DataId(7)))).unwrap();
+    apply_procedure(&mut state, begin(Some(DataId(7)))).unwrap();
     let end = |data| {
         let mut view = healthy(&state);
         view.reports.reports.get_mut(&N2).unwrap().1.pg =
@@ -418,7 +418,7 @@ fn a_reinit_replaces_the_data_directory_exactly_once() {
     assert_eq!(end(7), None);
     let end = end(8).unwrap();
     state.apply(&end).unwrap();
-    assert_eq!(first(&state), Succeeded);
+    assert_eq!(first_state(&state), Succeeded);
 }
 
 #[test]
@@ -435,7 +435,7 @@ fn a_reinit_that_cannot_start_ends_and_never_runs_later() {
     let end = proposal(&late).unwrap();
     stuck.apply(&end).unwrap();
     for state in [promoted, failed_over, stuck] {
-        assert_eq!(first(&state), Failed);
+        assert_eq!(first_state(&state), Failed);
         assert!(state.reinit_due(N2, &down()).is_none());
     }
 }
@@ -444,9 +444,9 @@ fn a_reinit_that_cannot_start_ends_and_never_runs_later() {
 fn a_reinit_yields_to_a_failover_and_to_a_site_promotion() {
     let mut state = started("reinit");
     let old = with_data(Some(7), down());
-    act(
+    apply_procedure(
         &mut state,
-        ProcedureAct::BeginReinit {
+        ProcedureCommand::BeginReinit {
             node: N2,
             request: request("first"),
             old: old.data,
@@ -458,16 +458,16 @@ fn a_reinit_yields_to_a_failover_and_to_a_site_promotion() {
     assert!(failed_over.reinit_due(N2, &old).is_none());
 
     state.apply(&start("site-follow", "follow")).unwrap();
-    let stopped = SiteAct::Stopped {
+    let stopped = SiteCommand::Stopped {
         epoch: state.epoch,
         released: nodes(&[N1, N2]),
     };
-    for act in [stopped, SiteAct::TakeOver] {
+    for command in [stopped, SiteCommand::TakeOver] {
         assert!(state.reinit_due(N2, &old).is_some());
         state
             .apply(&Command::Site {
                 request: None,
-                act,
+                act: command,
                 at: AT,
             })
             .unwrap();
@@ -476,7 +476,7 @@ fn a_reinit_yields_to_a_failover_and_to_a_site_promotion() {
 }
 
 #[test]
-fn a_paused_cluster_neither_loses_its_manual_failover_nor_resumes_a_reinit() {
+fn cluster_pause_blocks_failover_cancel_and_reinit_resume() {
     let pause = Command::Pause {
         request: request("pause"),
         reason: String::new(),
@@ -505,7 +505,7 @@ fn a_password_rotation_ends_when_every_running_agent_has_applied_it() {
     }
     let end = proposal(&view).unwrap();
     state.apply(&end).unwrap();
-    assert_eq!(first(&state), Succeeded);
+    assert_eq!(first_state(&state), Succeeded);
 }
 
 #[test]
@@ -515,12 +515,12 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
         state.rollouts.current.as_mut().unwrap().phase = phase;
         state.apply(&start("restore", "back")).unwrap();
         let id = request("back");
-        for act in [
-            RestoreAct::Stopped {
+        for command in [
+            RestoreCommand::Stopped {
                 id: id.clone(),
                 released: nodes(&[N1, N2]),
             },
-            RestoreAct::Reached {
+            RestoreCommand::Reached {
                 id,
                 round: 1,
                 reached: reached(at(2, 150)),
@@ -529,7 +529,7 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
             state
                 .apply(&Command::Restore {
                     request: None,
-                    act: Box::new(act),
+                    act: Box::new(command),
                     at: AT,
                 })
                 .unwrap();
@@ -540,7 +540,7 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
         );
         grant(&mut state, Cause::Restore, N2);
         open_gate(&mut state);
-        assert_eq!(next_move(&state, N2, Some(state.epoch)), Move::Rest, "{phase:?}");
+        assert_eq!(next_move(&state, N2, Some(state.epoch)), RolloutAction::Idle, "{phase:?}");
         assert_eq!(state.procedures.unfinished().count(), 0, "{phase:?}");
     }
 }
@@ -552,14 +552,14 @@ fn old_records_are_discarded_and_jobs_displace_only_jobs() {
         for round in 0..rounds {
             state.duties.handled.clear();
             state.apply(&start(kind, &format!("{kind}-{round}"))).unwrap();
-            let act = Box::new(ProcedureAct::Control {
+            let command = Box::new(ProcedureCommand::Control {
                 id: state.procedures.last_id,
                 control: Cancel,
             });
             state
                 .apply(&Command::Procedure {
                     request: None,
-                    act,
+                    act: command,
                     at: AT,
                 })
                 .unwrap();

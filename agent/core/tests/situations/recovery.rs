@@ -49,12 +49,12 @@ fn outcome(it: Situation) -> (bool, Option<String>) {
 }
 
 #[test]
-fn it_restarts_with_an_upstream_but_confirms_no_commits() {
+fn stalled_recovery_restarts_with_unlisted_name() {
     assert_eq!(outcome(STALLED), (true, Some("n2_recovering".to_owned())));
 }
 
 #[test]
-fn it_is_left_alone_while_it_advances_or_may_have_diverged() {
+fn advancing_or_diverged_recovery_is_not_restarted() {
     for situation in [
         Situation {
             waited_ms: 5_000,

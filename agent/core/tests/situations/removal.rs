@@ -23,13 +23,13 @@ fn a_running_node_is_deleted_only_after_the_lease_has_dropped_its_vote() {
     assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::AwaitLease));
     assert_eq!(step(&state, N3, &[N1]), Ok(RemovalStep::AwaitLease));
     assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::Delete));
-    state.voters.settle(9);
+    state.voters.drop_old_sets(9);
     assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::Delete));
 }
 
 #[test]
 fn the_bootstrap_node_cannot_be_removed() {
-    let mut state = founded(SyncMode::Quorum);
+    let mut state = bootstrapped(SyncMode::Quorum);
     state.creator = Some(N2);
     assert_eq!(
         step(&state, N2, &[N1, N2, N3]),

@@ -1,11 +1,11 @@
 //! Tests in-place restores in the replicated state: which node may be promoted, and which data counts afterward.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, nodes, report, request, round, rule, serving, standby, told,
+    N1, N2, N3, at, coordinator_view, nodes, report, request, round, rule, serving, standby, pledged_at,
 };
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, EpochChange, InPlaceRestore, Rejected, Release, RestoreAct,
-    RestorePhase, RestorePoint, RestoreReached, RestoreTarget, SyncMode, gate,
+    Applied, Cause, ClusterState, Command, EpochChange, InPlaceRestore, Rejected, Release, RestoreCommand,
+    RestorePhase, RestorePoint, RestoreReached, RestoreTarget, SyncMode, promotion_gate,
 };
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView};
 use agent_core::ids::{Epoch, NodeId, RequestId};
@@ -14,7 +14,7 @@ use agent_core::time::WallTime;
 use agent_core::view::FenceReceipt;
 use proptest::prelude::*;
 
-pub fn to(lsn: u64) -> RestoreTarget {
+pub fn target_lsn(lsn: u64) -> RestoreTarget {
     RestoreTarget {
         point: RestorePoint::Lsn(Lsn(lsn)),
         exclusive: false,
@@ -23,10 +23,10 @@ pub fn to(lsn: u64) -> RestoreTarget {
     }
 }
 
-pub fn act(state: &mut ClusterState, by: Option<&str>, act: RestoreAct) -> Result<Applied, Rejected> {
+pub fn apply_restore(state: &mut ClusterState, request_id: Option<&str>, command: RestoreCommand) -> Result<Applied, Rejected> {
     state.apply(&Command::Restore {
-        request: by.map(request),
-        act: Box::new(act),
+        request: request_id.map(request),
+        act: Box::new(command),
         at: WallTime(1_000),
     })
 }
@@ -50,33 +50,33 @@ pub fn restoring(phase: RestorePhase) -> ClusterState {
     let steps = [
         (
             Some("back"),
-            RestoreAct::Begin {
+            RestoreCommand::Begin {
                 node: N2,
-                target: to(150),
+                target: target_lsn(150),
             },
         ),
         (
             None,
-            RestoreAct::Stopped {
+            RestoreCommand::Stopped {
                 id: id(),
                 released: nodes(&[N1, N2]),
             },
         ),
         (
             None,
-            RestoreAct::Reached {
+            RestoreCommand::Reached {
                 id: id(),
                 round: 1,
                 reached: reached(at(2, 150)),
             },
         ),
-        (Some("yes"), RestoreAct::Commit { round: 1 }),
+        (Some("yes"), RestoreCommand::Commit { round: 1 }),
     ];
     for (by, step) in steps {
         if running(&state).is_some_and(|running| running.phase == phase) {
             break;
         }
-        act(&mut state, by, step).expect("the way there");
+        apply_restore(&mut state, by, step).expect("the way there");
     }
     assert_eq!(running(&state).map(|running| running.phase), Some(phase));
     state
@@ -114,9 +114,9 @@ pub fn committed() -> ClusterState {
         Cause::Restore,
         N2,
         &[
-            (N1, left_out(told(2, 300))),
-            (N2, told(2, 150)),
-            (N3, left_out(told(2, 300))),
+            (N1, left_out(pledged_at(2, 300))),
+            (N2, pledged_at(2, 150)),
+            (N3, left_out(pledged_at(2, 300))),
         ],
     );
     state
@@ -126,27 +126,27 @@ pub fn committed() -> ClusterState {
 }
 
 #[test]
-fn nothing_is_touched_before_a_majority_has_pledged() {
+fn restore_waits_for_majority_of_pledges() {
     let mut state = restoring(RestorePhase::Stopping);
-    let alone = RestoreAct::Stopped {
+    let minority = RestoreCommand::Stopped {
         id: id(),
         released: nodes(&[N2]),
     };
-    act(&mut state, None, alone).expect_err("one of three is no majority");
+    apply_restore(&mut state, None, minority).expect_err("one of three is no majority");
     assert_eq!(
         running(&state).map(|running| running.phase),
         Some(RestorePhase::Stopping)
     );
-    let other = RestoreAct::Stopped {
+    let other = RestoreCommand::Stopped {
         id: request("another"),
         released: nodes(&[N1, N2]),
     };
-    act(&mut state, None, other).expect_err("a report about another restore");
+    apply_restore(&mut state, None, other).expect_err("a report about another restore");
 }
 
 #[test]
-fn while_it_is_under_way_nobody_else_is_granted_an_epoch() {
-    let all = [(N1, told(2, 300)), (N2, told(2, 300)), (N3, told(2, 300))];
+fn restore_blocks_all_other_grants() {
+    let all = [(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))];
     for phase in [
         RestorePhase::Stopping,
         RestorePhase::Restoring,
@@ -164,66 +164,66 @@ fn while_it_is_under_way_nobody_else_is_granted_an_epoch() {
             for node in [N1, N2, N3] {
                 let change = grant(cause, node, &all);
                 assert!(
-                    !gate::is_open(&gate::check(&state, &change)),
+                    !promotion_gate::all_passed(&promotion_gate::check(&state, &change)),
                     "{phase:?} {cause:?} {node}"
                 );
             }
         }
-        let committed = [(N1, told(2, 300)), (N2, told(2, 150))].map(|(node, release)| match node {
+        let committed = [(N1, pledged_at(2, 300)), (N2, pledged_at(2, 150))].map(|(node, release)| match node {
             N2 => (node, release),
             _ => (node, left_out(release)),
         });
-        let open = gate::is_open(&gate::check(&state, &grant(Cause::Restore, N2, &committed)));
+        let open = promotion_gate::all_passed(&promotion_gate::check(&state, &grant(Cause::Restore, N2, &committed)));
         assert_eq!(open, phase == RestorePhase::Committing, "{phase:?}");
     }
 }
 
 #[test]
-fn the_grant_is_for_what_was_inspected_and_needs_the_old_epoch_released() {
+fn restore_grant_needs_inspected_position_and_release() {
     let state = restoring(RestorePhase::Committing);
-    type Told<'a> = &'a [(NodeId, Release)];
-    let cases: [(&str, NodeId, Told<'_>); 5] = [
+    type Releases<'a> = &'a [(NodeId, Release)];
+    let cases: [(&str, NodeId, Releases<'_>); 5] = [
         (
             "it is further than what was inspected",
             N2,
-            &[(N1, left_out(told(2, 300))), (N2, told(2, 151))],
+            &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 151))],
         ),
         (
             "it is short of it",
             N2,
-            &[(N1, left_out(told(2, 300))), (N2, told(2, 149))],
+            &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 149))],
         ),
         (
             "another node",
             N3,
-            &[(N2, left_out(told(2, 150))), (N3, told(2, 150))],
+            &[(N2, left_out(pledged_at(2, 150))), (N3, pledged_at(2, 150))],
         ),
-        ("no majority has released", N2, &[(N2, told(2, 150))]),
+        ("no majority has released", N2, &[(N2, pledged_at(2, 150))]),
         (
             "its position is left out",
             N2,
-            &[(N1, told(2, 300)), (N2, left_out(told(2, 150)))],
+            &[(N1, pledged_at(2, 300)), (N2, left_out(pledged_at(2, 150)))],
         ),
     ];
     for (what, node, released) in cases {
         let change = grant(Cause::Restore, node, released);
-        assert!(!gate::is_open(&gate::check(&state, &change)), "{what}");
+        assert!(!promotion_gate::all_passed(&promotion_gate::check(&state, &change)), "{what}");
     }
     let late = grant(
         Cause::Restore,
         N2,
-        &[(N1, left_out(told(2, 300))), (N2, told(2, 150))],
+        &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 150))],
     );
     let mut aborted = state.clone();
-    act(&mut aborted, Some("no"), RestoreAct::Abort { why: String::new() }).expect("aborted");
+    apply_restore(&mut aborted, Some("no"), RestoreCommand::Abort { why: String::new() }).expect("aborted");
     assert!(
-        !gate::is_open(&gate::check(&aborted, &late)),
+        !promotion_gate::all_passed(&promotion_gate::check(&aborted, &late)),
         "it was aborted meanwhile"
     );
 }
 
 #[test]
-fn an_abort_leaves_the_epoch_its_rules_and_its_commits_as_they_were() {
+fn abort_keeps_epoch_rules_and_commits() {
     let before = serving(SyncMode::Quorum);
     for phase in [
         RestorePhase::Stopping,
@@ -232,18 +232,18 @@ fn an_abort_leaves_the_epoch_its_rules_and_its_commits_as_they_were() {
         RestorePhase::Committing,
     ] {
         let mut state = restoring(phase);
-        act(&mut state, Some("no"), RestoreAct::Abort { why: String::new() }).expect("aborted");
+        apply_restore(&mut state, Some("no"), RestoreCommand::Abort { why: String::new() }).expect("aborted");
         assert_eq!(
             (state.epoch, state.holder, &state.sync, state.restores.line),
             (before.epoch, before.holder, &before.sync, None),
             "{phase:?}"
         );
-        assert_eq!(state.restores.ended(&id()), Some(false));
+        assert_eq!(state.restores.was_committed(&id()), Some(false));
     }
 }
 
 #[test]
-fn after_the_commit_only_data_of_the_restored_line_are_promoted() {
+fn only_restored_history_is_promoted_after_commit() {
     let mut state = committed();
     assert_eq!(
         (state.holder, state.epoch, state.timeline.0),
@@ -257,15 +257,15 @@ fn after_the_commit_only_data_of_the_restored_line_are_promoted() {
         change
     };
     // n2 fails before its promotion. The others are ahead, but on the discarded history.
-    let old = next(N1, &[(N1, told(2, 300)), (N3, told(2, 300))]);
-    assert!(!gate::is_open(&gate::check(&state, &old)));
-    let itself = next(N2, &[(N1, left_out(told(2, 300))), (N2, told(2, 150))]);
-    assert!(gate::is_open(&gate::check(&state, &itself)));
-    let mut accepted = next(N1, &[(N1, told(2, 300)), (N3, told(2, 300))]);
+    let old = next(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
+    assert!(!promotion_gate::all_passed(&promotion_gate::check(&state, &old)));
+    let itself = next(N2, &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 150))]);
+    assert!(promotion_gate::all_passed(&promotion_gate::check(&state, &itself)));
+    let mut accepted = next(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     accepted.cause = Cause::ManualFailover;
     accepted.may_lose_bytes = Some(150);
     assert!(
-        gate::is_open(&gate::check(&state, &accepted)),
+        promotion_gate::all_passed(&promotion_gate::check(&state, &accepted)),
         "there is a way out, by hand"
     );
     state
@@ -275,7 +275,7 @@ fn after_the_commit_only_data_of_the_restored_line_are_promoted() {
 }
 
 #[test]
-fn the_coordinator_takes_no_old_data_for_the_furthest() {
+fn coordinator_ignores_discarded_history() {
     let state = committed();
     let reports = vec![
         report(N1, standby(at(2, 300), false)),
@@ -291,7 +291,7 @@ fn the_coordinator_takes_no_old_data_for_the_furthest() {
     });
     view.memory.round = Some(round(
         3,
-        &[(N1, told(2, 300)), (N2, told(2, 150)), (N3, told(2, 300))],
+        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 150)), (N3, pledged_at(2, 300))],
     ));
     let change = granted(&view);
     assert_eq!(change.to, N2);
@@ -323,10 +323,10 @@ fn the_coordinator_ends_the_epoch_waits_and_grants() {
     let stopping = restoring(RestorePhase::Stopping);
     assert_eq!(with(&stopping, None).rule, "release-to-stop");
     assert_eq!(
-        with(&stopping, Some(&[(N3, told(2, 300))])).rule,
+        with(&stopping, Some(&[(N3, pledged_at(2, 300))])).rule,
         "wait-for-pledges"
     );
-    let two = [(N1, told(2, 310)), (N3, told(2, 300))];
+    let two = [(N1, pledged_at(2, 310)), (N3, pledged_at(2, 300))];
     assert_eq!(with(&stopping, Some(&two)).rule, "epoch-has-ended");
     for phase in [RestorePhase::Restoring, RestorePhase::Inspecting] {
         let decision = with(&restoring(phase), Some(&two));
@@ -344,22 +344,22 @@ fn the_coordinator_ends_the_epoch_waits_and_grants() {
     );
     let decision = with(
         &committing,
-        Some(&[(N1, told(2, 310)), (N2, told(2, 150)), (N3, told(2, 300))]),
+        Some(&[(N1, pledged_at(2, 310)), (N2, pledged_at(2, 150)), (N3, pledged_at(2, 300))]),
     );
     assert_eq!(decision.rule, "grant-epoch", "{decision:?}");
 }
 
 #[test]
-fn what_cannot_be_begun_is_refused() {
-    let begin = |node| RestoreAct::Begin {
+fn rejects_invalid_restore_requests() {
+    let begin = |node| RestoreCommand::Begin {
         node,
-        target: to(150),
+        target: target_lsn(150),
     };
     let mut state = serving(SyncMode::Quorum);
-    act(&mut state, Some("a"), begin(NodeId(9))).expect_err("no member");
-    act(&mut state, None, begin(N2)).expect_err("nobody's request");
-    act(&mut state, Some("b"), begin(N2)).expect("begun");
-    act(&mut state, Some("c"), begin(N3)).expect_err("one at a time");
+    apply_restore(&mut state, Some("a"), begin(NodeId(9))).expect_err("no member");
+    apply_restore(&mut state, None, begin(N2)).expect_err("nobody's request");
+    apply_restore(&mut state, Some("b"), begin(N2)).expect("begun");
+    apply_restore(&mut state, Some("c"), begin(N3)).expect_err("one at a time");
     let other = Command::StartSwitchover {
         request: request("s"),
         to: N2,
@@ -374,48 +374,48 @@ fn what_cannot_be_begun_is_refused() {
         at: WallTime(0),
     };
     state.apply(&remove).expect_err("it restores");
-    act(&mut state, Some("d"), RestoreAct::Commit { round: 1 }).expect_err("nothing was reached");
+    apply_restore(&mut state, Some("d"), RestoreCommand::Commit { round: 1 }).expect_err("nothing was reached");
 }
 
 /// Generates arbitrary restore commands, mostly for the restore that `restoring` starts.
-pub fn any_act() -> impl Strategy<Value = Command> {
+pub fn any_restore_command() -> impl Strategy<Value = Command> {
     let node = || prop_oneof![Just(N1), Just(N2), Just(N3)];
     let id = || prop_oneof![3 => Just(id()), 1 => Just(request("another"))];
-    let target = || (100..400_u64).prop_map(to);
-    let act = prop_oneof![
-        2 => (node(), target()).prop_map(|(node, target)| RestoreAct::Begin { node, target }),
+    let target = || (100..400_u64).prop_map(target_lsn);
+    let command = prop_oneof![
+        2 => (node(), target()).prop_map(|(node, target)| RestoreCommand::Begin { node, target }),
         2 => (id(), proptest::collection::btree_set(node(), 0..4))
-            .prop_map(|(id, released)| RestoreAct::Stopped { id, released }),
+            .prop_map(|(id, released)| RestoreCommand::Stopped { id, released }),
         2 => (id(), 0..4_u32, 100..400_u64)
-            .prop_map(|(id, round, lsn)| RestoreAct::Reached { id, round, reached: reached(at(2, lsn)) }),
-        1 => (id(), 0..4_u32).prop_map(|(id, round)| RestoreAct::Trouble { id, round, why: "x".to_owned() }),
-        1 => target().prop_map(|target| RestoreAct::Step { target }),
-        2 => (0..4_u32).prop_map(|round| RestoreAct::Commit { round }),
-        1 => Just(RestoreAct::Abort { why: String::new() }),
+            .prop_map(|(id, round, lsn)| RestoreCommand::Reached { id, round, reached: reached(at(2, lsn)) }),
+        1 => (id(), 0..4_u32).prop_map(|(id, round)| RestoreCommand::Trouble { id, round, why: "x".to_owned() }),
+        1 => target().prop_map(|target| RestoreCommand::Step { target }),
+        2 => (0..4_u32).prop_map(|round| RestoreCommand::Commit { round }),
+        1 => Just(RestoreCommand::Abort { why: String::new() }),
     ];
     let by = prop_oneof![
         2 => Just(None),
         2 => Just(Some(request("back"))),
         1 => (0..9_u32).prop_map(|number| Some(request(&number.to_string()))),
     ];
-    (by, act).prop_map(|(request, act)| Command::Restore {
+    (by, command).prop_map(|(request, command)| Command::Restore {
         request,
-        act: Box::new(act),
+        act: Box::new(command),
         at: WallTime(0),
     })
 }
 
 #[test]
-fn a_restore_goes_on_to_a_later_target_whichever_backup_it_began_with() {
+fn restore_continues_to_later_target_from_same_backup() {
     let reached = Position {
         timeline: TimelineId(2),
         lsn: Lsn(150),
     };
-    let of = |lsn, backup: Option<&str>| RestoreTarget {
+    let target = |lsn, backup: Option<&str>| RestoreTarget {
         backup: backup.map(str::to_owned),
-        ..to(lsn)
+        ..target_lsn(lsn)
     };
-    for (from, backup, lsn, goes_on) in [
+    for (from, backup, lsn, continues) in [
         (None, None, 151, true),
         (None, None, 150, false),
         (Some("b1"), None, 151, true),
@@ -423,20 +423,20 @@ fn a_restore_goes_on_to_a_later_target_whichever_backup_it_began_with() {
         (Some("b1"), Some("b2"), 151, false),
         (None, Some("b2"), 151, false),
     ] {
-        let ahead = of(lsn, backup).is_ahead_of(&of(150, from), reached);
-        assert_eq!(ahead, goes_on, "{from:?} {backup:?} {lsn}");
+        let ahead = target(lsn, backup).is_ahead_of(&target(150, from), reached);
+        assert_eq!(ahead, continues, "{from:?} {backup:?} {lsn}");
     }
 }
 
 #[test]
-fn an_abort_briefly_waits_for_the_former_primary_and_returns_to_it() {
+fn abort_prefers_former_primary_briefly() {
     let mut state = restoring(RestorePhase::Inspecting);
-    act(&mut state, Some("no"), RestoreAct::Abort { why: String::new() }).unwrap();
+    apply_restore(&mut state, Some("no"), RestoreCommand::Abort { why: String::new() }).unwrap();
     let granted = |own: Release, wall: u64| {
         let reports = [N1, N2, N3].map(|node| report(node, standby(at(2, 300), false)));
         let mut view = coordinator_view(N1, &state, reports.into());
         view.wall = WallTime(wall);
-        view.memory.round = Some(round(2, &[(N1, own), (N2, told(2, 300)), (N3, told(2, 300))]));
+        view.memory.round = Some(round(2, &[(N1, own), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]));
         let mut actions = agent_core::decide::cluster::decide(&view).actions.into_iter();
         actions.find_map(|action| match action {
             ClusterAction::Propose(Command::ChangeEpoch(change)) => Some(change.to),
@@ -444,6 +444,6 @@ fn an_abort_briefly_waits_for_the_former_primary_and_returns_to_it() {
         })
     };
     assert_eq!(granted(Release::at(None), 2_000), None);
-    assert_eq!(granted(told(2, 300), 2_000), Some(N1));
+    assert_eq!(granted(pledged_at(2, 300), 2_000), Some(N1));
     assert_eq!(granted(Release::at(None), 60_000), Some(N2));
 }

@@ -2,11 +2,11 @@
 
 use crate::fixtures::{N1, N2, request, serving};
 use agent_core::cluster::{
-    Applied, ClusterState, Command, ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX, Rejected, RolloutAct, RolloutPhase,
+    Applied, ClusterState, Command, ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX, Rejected, RolloutCommand, RolloutPhase,
     RolloutPlan, RolloutStep, StepClass, StepReport, SyncMode,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
-use agent_core::rollout::{Move, next_move};
+use agent_core::rollout::{RolloutAction, next_move};
 use agent_core::time::WallTime;
 use proptest::prelude::*;
 
@@ -44,23 +44,23 @@ fn rollout() -> RequestId {
     request("rollout")
 }
 
-fn act(state: &mut ClusterState, act: RolloutAct) -> Result<Applied, Rejected> {
-    let request = matches!(act, RolloutAct::Start { .. }).then(rollout);
+fn apply_rollout(state: &mut ClusterState, command: RolloutCommand) -> Result<Applied, Rejected> {
+    let request = matches!(command, RolloutCommand::Start { .. }).then(rollout);
     state.apply(&Command::Rollout {
         request,
-        act: Box::new(act),
+        act: Box::new(command),
         at: WallTime(7),
     })
 }
 
 fn started(steps: usize) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
-    act(&mut state, RolloutAct::Start { plan: plan(steps) }).expect("started");
+    apply_rollout(&mut state, RolloutCommand::Start { plan: plan(steps) }).expect("started");
     state
 }
 
-fn intend(step: u32, epoch: Epoch, node: NodeId) -> RolloutAct {
-    RolloutAct::Intend {
+fn intend(step: u32, epoch: Epoch, node: NodeId) -> RolloutCommand {
+    RolloutCommand::Intend {
         id: rollout(),
         step,
         epoch,
@@ -68,8 +68,8 @@ fn intend(step: u32, epoch: Epoch, node: NodeId) -> RolloutAct {
     }
 }
 
-fn done(step: u32, epoch: Epoch) -> RolloutAct {
-    RolloutAct::Done {
+fn done(step: u32, epoch: Epoch) -> RolloutCommand {
+    RolloutCommand::Done {
         id: rollout(),
         step,
         epoch,
@@ -81,11 +81,11 @@ fn phase(state: &ClusterState) -> RolloutPhase {
     state.rollouts.current.as_ref().expect("a rollout").phase
 }
 
-fn of(state: &ClusterState) -> Move {
+fn next_on_primary(state: &ClusterState) -> RolloutAction {
     next_move(state, N1, Some(E1))
 }
 
-fn id_of(outcome: Result<Applied, Rejected>) -> String {
+fn conflict_id(outcome: Result<Applied, Rejected>) -> String {
     match outcome {
         Err(Rejected::Conflict { id, .. }) => id,
         other => panic!("no conflict: {other:?}"),
@@ -93,65 +93,65 @@ fn id_of(outcome: Result<Applied, Rejected>) -> String {
 }
 
 #[test]
-fn steps_are_intended_carried_out_and_done_one_after_the_other() {
+fn steps_run_in_order() {
     let mut state = started(2);
     for number in 0..2 {
-        assert_eq!(of(&state), Move::Intend(number));
-        assert_eq!(act(&mut state, intend(number, E1, N1)), Ok(Applied::Done));
-        assert_eq!(of(&state), Move::Carry(number));
-        assert_eq!(act(&mut state, done(number, E1)), Ok(Applied::Done));
+        assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(number));
+        assert_eq!(apply_rollout(&mut state, intend(number, E1, N1)), Ok(Applied::Done));
+        assert_eq!(next_on_primary(&state), RolloutAction::Execute(number));
+        assert_eq!(apply_rollout(&mut state, done(number, E1)), Ok(Applied::Done));
     }
-    assert_eq!(of(&state), Move::Finish);
-    let finished = RolloutAct::Finished {
+    assert_eq!(next_on_primary(&state), RolloutAction::Finish);
+    let finished = RolloutCommand::Finished {
         id: rollout(),
         epoch: E1,
         fingerprint: "f".to_owned(),
     };
-    assert_eq!(act(&mut state, finished), Ok(Applied::Done));
-    assert_eq!((phase(&state), of(&state)), (RolloutPhase::Done, Move::Rest));
+    assert_eq!(apply_rollout(&mut state, finished), Ok(Applied::Done));
+    assert_eq!((phase(&state), next_on_primary(&state)), (RolloutPhase::Done, RolloutAction::Idle));
 }
 
 #[test]
-fn nothing_is_done_by_whoever_does_not_hold_the_epoch_and_serve() {
+fn only_writable_lease_holder_executes_steps() {
     let state = started(1);
-    assert_eq!(next_move(&state, N2, Some(E1)), Move::Rest);
-    assert_eq!(next_move(&state, N1, None), Move::Rest);
-    assert_eq!(next_move(&state, N1, Some(Epoch(2))), Move::Rest);
+    assert_eq!(next_move(&state, N2, Some(E1)), RolloutAction::Idle);
+    assert_eq!(next_move(&state, N1, None), RolloutAction::Idle);
+    assert_eq!(next_move(&state, N1, Some(Epoch(2))), RolloutAction::Idle);
 }
 
 #[test]
-fn a_step_is_not_done_before_it_was_intended_nor_by_an_epoch_that_is_over() {
+fn done_requires_intent_and_current_epoch() {
     let mut state = started(2);
-    assert_eq!(id_of(act(&mut state, done(0, E1))), "rollout-overtaken");
-    assert_eq!(id_of(act(&mut state, intend(1, E1, N1))), "rollout-overtaken");
-    act(&mut state, intend(0, E1, N1)).expect("intended");
+    assert_eq!(conflict_id(apply_rollout(&mut state, done(0, E1))), "rollout-overtaken");
+    assert_eq!(conflict_id(apply_rollout(&mut state, intend(1, E1, N1))), "rollout-overtaken");
+    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
     state.epoch = Epoch(2);
-    assert_eq!(id_of(act(&mut state, done(0, E1))), "epoch-is-over");
-    assert_eq!(id_of(act(&mut state, intend(0, E1, N1))), "epoch-is-over");
+    assert_eq!(conflict_id(apply_rollout(&mut state, done(0, E1))), "epoch-is-over");
+    assert_eq!(conflict_id(apply_rollout(&mut state, intend(0, E1, N1))), "epoch-is-over");
 }
 
 #[test]
-fn after_a_failover_the_steps_are_looked_for_and_the_one_that_was_begun_is_begun_anew() {
+fn failover_verifies_steps_and_restarts_current_one() {
     let mut state = started(2);
-    act(&mut state, intend(0, E1, N1)).expect("intended");
-    act(&mut state, done(0, E1)).expect("done");
-    act(&mut state, intend(1, E1, N1)).expect("intended");
+    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, done(0, E1)).expect("done");
+    apply_rollout(&mut state, intend(1, E1, N1)).expect("intended");
     state.epoch = Epoch(2);
     state.holder = Some(N2);
     let next = |state: &ClusterState| next_move(state, N2, Some(Epoch(2)));
-    assert_eq!(next(&state), Move::Verify);
-    let verified = |kept| RolloutAct::Verified {
+    assert_eq!(next(&state), RolloutAction::Verify);
+    let verified = |kept| RolloutCommand::Verified {
         id: rollout(),
         epoch: Epoch(2),
         kept,
         taken_back: false,
     };
     let mut intact = state.clone();
-    act(&mut intact, verified(1)).expect("all there");
-    assert_eq!(next(&intact), Move::Intend(1), "the intent is another node's");
+    apply_rollout(&mut intact, verified(1)).expect("all there");
+    assert_eq!(next(&intact), RolloutAction::RecordIntent(1), "the intent is another node's");
     // A step that an asynchronous failover lost is executed again.
-    act(&mut state, verified(0)).expect("lost");
-    assert_eq!(next(&state), Move::Intend(0));
+    apply_rollout(&mut state, verified(0)).expect("lost");
+    assert_eq!(next(&state), RolloutAction::RecordIntent(0));
     assert!(
         state
             .events
@@ -161,106 +161,106 @@ fn after_a_failover_the_steps_are_looked_for_and_the_one_that_was_begun_is_begun
 }
 
 #[test]
-fn what_was_taken_back_of_a_refused_statement_is_not_done_any_more() {
+fn reverted_steps_no_longer_count_as_done() {
     let mut state = started(3);
     for number in 0..2 {
-        act(&mut state, intend(number, E1, N1)).expect("intended");
-        act(&mut state, done(number, E1)).expect("done");
+        apply_rollout(&mut state, intend(number, E1, N1)).expect("intended");
+        apply_rollout(&mut state, done(number, E1)).expect("done");
     }
-    act(&mut state, intend(2, E1, N1)).expect("intended");
-    let verified = RolloutAct::Verified {
+    apply_rollout(&mut state, intend(2, E1, N1)).expect("intended");
+    let verified = RolloutCommand::Verified {
         id: rollout(),
         epoch: E1,
         kept: 1,
         taken_back: true,
     };
-    act(&mut state, verified).expect("taken back");
-    let failed = RolloutAct::Failed {
+    apply_rollout(&mut state, verified).expect("taken back");
+    let failed = RolloutCommand::Failed {
         id: rollout(),
         step: 1,
         epoch: E1,
         why: "a row breaks it".to_owned(),
         begun: false,
     };
-    act(&mut state, failed).expect("failed");
+    apply_rollout(&mut state, failed).expect("failed");
     let rollout = state.rollouts.current.as_ref().expect("a rollout");
     assert_eq!(
-        (rollout.phase, rollout.next(), rollout.intent),
+        (rollout.phase, rollout.next_index(), rollout.intent),
         (RolloutPhase::Failed, 1, None)
     );
 }
 
 #[test]
-fn a_step_is_written_as_agents_of_the_first_level_read_and_write_it() {
+fn step_format_is_compatible_with_level_1() {
     let text = serde_json::to_string(&step("SELECT 1", "")).expect("JSON");
     assert!(!text.contains("parts_before"), "{text}");
 }
 
 #[test]
-fn a_rollout_that_was_done_is_looked_for_again_and_reopened_if_it_was_lost() {
+fn finished_rollout_reopens_if_failover_lost_it() {
     let mut state = started(1);
-    act(&mut state, intend(0, E1, N1)).expect("intended");
-    act(&mut state, done(0, E1)).expect("done");
-    let finished = RolloutAct::Finished {
+    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, done(0, E1)).expect("done");
+    let finished = RolloutCommand::Finished {
         id: rollout(),
         epoch: E1,
         fingerprint: String::new(),
     };
-    act(&mut state, finished).expect("finished");
+    apply_rollout(&mut state, finished).expect("finished");
     state.epoch = Epoch(2);
-    assert_eq!(next_move(&state, N1, Some(Epoch(2))), Move::Verify);
-    let verified = RolloutAct::Verified {
+    assert_eq!(next_move(&state, N1, Some(Epoch(2))), RolloutAction::Verify);
+    let verified = RolloutCommand::Verified {
         id: rollout(),
         epoch: Epoch(2),
         kept: 0,
         taken_back: false,
     };
-    act(&mut state, verified).expect("lost");
+    apply_rollout(&mut state, verified).expect("lost");
     assert_eq!(phase(&state), RolloutPhase::Running);
-    assert_eq!(next_move(&state, N1, Some(Epoch(2))), Move::Intend(0));
+    assert_eq!(next_move(&state, N1, Some(Epoch(2))), RolloutAction::RecordIntent(0));
 }
 
 #[test]
-fn one_at_a_time_and_the_ended_ones_are_remembered_without_their_text() {
+fn runs_one_rollout_at_a_time_and_keeps_history() {
     let mut state = started(1);
     let second = Command::Rollout {
         request: Some(request("second")),
-        act: Box::new(RolloutAct::Start { plan: plan(1) }),
+        act: Box::new(RolloutCommand::Start { plan: plan(1) }),
         at: WallTime(8),
     };
-    assert_eq!(id_of(state.clone().apply(&second)), "rollout-under-way");
-    act(
+    assert_eq!(conflict_id(state.clone().apply(&second)), "rollout-under-way");
+    apply_rollout(
         &mut state,
-        RolloutAct::Abort {
+        RolloutCommand::Abort {
             id: rollout(),
             undo: false,
         },
     )
     .expect("aborting");
-    assert_eq!(of(&state), Move::EndAbort);
-    let aborted = RolloutAct::Aborted {
+    assert_eq!(next_on_primary(&state), RolloutAction::FinishAbort);
+    let aborted = RolloutCommand::Aborted {
         id: rollout(),
         epoch: E1,
         message: String::new(),
     };
-    act(&mut state, aborted).expect("aborted");
+    apply_rollout(&mut state, aborted).expect("aborted");
     state.apply(&second).expect("the second");
     assert_eq!(state.rollouts.past.len(), 1);
     assert_eq!(state.rollouts.past[0].phase, RolloutPhase::Aborted);
 }
 
 #[test]
-fn what_is_too_large_for_the_replicated_state_is_refused() {
+fn rejects_empty_or_oversized_plans() {
     let mut state = serving(SyncMode::Quorum);
     let mut large = plan(1);
     large.steps[0].sql[0] = "x".repeat(ROLLOUT_BYTES_MAX);
     for plan in [plan(0), plan(ROLLOUT_STEPS_MAX + 1), large] {
         let mut fresh = state.clone();
-        assert_eq!(id_of(act(&mut fresh, RolloutAct::Start { plan })), "bad-rollout");
+        assert_eq!(conflict_id(apply_rollout(&mut fresh, RolloutCommand::Start { plan })), "bad-rollout");
     }
-    act(
+    apply_rollout(
         &mut state,
-        RolloutAct::Start {
+        RolloutCommand::Start {
             plan: plan(ROLLOUT_STEPS_MAX),
         },
     )
@@ -268,33 +268,33 @@ fn what_is_too_large_for_the_replicated_state_is_refused() {
 }
 
 #[test]
-fn an_abort_cleans_up_what_was_begun_and_undoes_what_was_done_where_that_was_asked_for() {
+fn abort_cleans_up_and_optionally_undoes() {
     let mut state = started(2);
-    act(&mut state, intend(0, E1, N1)).expect("intended");
-    act(&mut state, done(0, E1)).expect("done");
-    act(&mut state, intend(1, E1, N1)).expect("intended");
-    act(
+    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, done(0, E1)).expect("done");
+    apply_rollout(&mut state, intend(1, E1, N1)).expect("intended");
+    apply_rollout(
         &mut state,
-        RolloutAct::Abort {
+        RolloutCommand::Abort {
             id: rollout(),
             undo: true,
         },
     )
     .expect("can be undone");
-    assert_eq!(of(&state), Move::CleanUp(1));
+    assert_eq!(next_on_primary(&state), RolloutAction::CleanUp(1));
     let mut refused = started(1);
     refused.rollouts.current.as_mut().expect("a rollout").plan.steps[0]
         .undo
         .clear();
-    act(&mut refused, intend(0, E1, N1)).expect("intended");
-    let undo = RolloutAct::Abort {
+    apply_rollout(&mut refused, intend(0, E1, N1)).expect("intended");
+    let undo = RolloutCommand::Abort {
         id: rollout(),
         undo: true,
     };
-    assert_eq!(id_of(act(&mut refused, undo)), "cannot-be-undone");
-    act(
+    assert_eq!(conflict_id(apply_rollout(&mut refused, undo)), "cannot-be-undone");
+    apply_rollout(
         &mut refused,
-        RolloutAct::Abort {
+        RolloutCommand::Abort {
             id: rollout(),
             undo: false,
         },
@@ -302,94 +302,94 @@ fn an_abort_cleans_up_what_was_begun_and_undoes_what_was_done_where_that_was_ask
     .expect("aborting");
     // The cleanup clears the intent, because the step had no effect.
     let mut clean = state.clone();
-    let cleaned = RolloutAct::Cleaned {
+    let cleaned = RolloutCommand::Cleaned {
         id: rollout(),
         step: 1,
         epoch: E1,
         left: String::new(),
     };
-    act(&mut clean, cleaned).expect("cleaned");
-    assert_eq!(of(&clean), Move::Undo(0));
-    let undone = RolloutAct::Undone {
+    apply_rollout(&mut clean, cleaned).expect("cleaned");
+    assert_eq!(next_on_primary(&clean), RolloutAction::Undo(0));
+    let undone = RolloutCommand::Undone {
         id: rollout(),
         step: 0,
         epoch: E1,
     };
-    act(&mut clean, undone).expect("undone");
-    assert_eq!(of(&clean), Move::EndAbort);
+    apply_rollout(&mut clean, undone).expect("undone");
+    assert_eq!(next_on_primary(&clean), RolloutAction::FinishAbort);
 }
 
 #[test]
-fn a_step_that_was_refused_waits_for_an_operator_and_is_tried_again() {
+fn failed_step_is_retried_after_resume() {
     let mut state = started(1);
-    act(&mut state, intend(0, E1, N1)).expect("intended");
-    let failed = RolloutAct::Failed {
+    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    let failed = RolloutCommand::Failed {
         id: rollout(),
         step: 0,
         epoch: E1,
         why: "duplicate key".to_owned(),
         begun: false,
     };
-    act(&mut state, failed).expect("failed");
-    assert_eq!((phase(&state), of(&state)), (RolloutPhase::Failed, Move::Rest));
-    act(&mut state, RolloutAct::Resume { id: rollout() }).expect("resumed");
-    assert_eq!(of(&state), Move::Intend(0));
+    apply_rollout(&mut state, failed).expect("failed");
+    assert_eq!((phase(&state), next_on_primary(&state)), (RolloutPhase::Failed, RolloutAction::Idle));
+    apply_rollout(&mut state, RolloutCommand::Resume { id: rollout() }).expect("resumed");
+    assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(0));
 }
 
 #[test]
-fn a_step_that_was_refused_half_way_is_not_taken_for_one_that_had_no_effect() {
+fn partially_applied_step_needs_cleanup() {
     let mut state = started(2);
     state.rollouts.current.as_mut().expect("a rollout").plan.steps[1]
         .undo
         .clear();
-    act(&mut state, intend(0, E1, N1)).expect("intended");
-    act(&mut state, done(0, E1)).expect("done");
-    act(&mut state, intend(1, E1, N1)).expect("intended");
-    let failed = |begun| RolloutAct::Failed {
+    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, done(0, E1)).expect("done");
+    apply_rollout(&mut state, intend(1, E1, N1)).expect("intended");
+    let failed = |begun| RolloutCommand::Failed {
         id: rollout(),
         step: 1,
         epoch: E1,
         why: "division by zero".to_owned(),
         begun,
     };
-    let abort = |undo| RolloutAct::Abort { id: rollout(), undo };
+    let abort = |undo| RolloutCommand::Abort { id: rollout(), undo };
     let mut untouched = state.clone();
-    act(&mut untouched, failed(false)).expect("failed");
-    act(&mut untouched, abort(true)).expect("the step before it can be undone");
-    assert_eq!(of(&untouched), Move::Undo(0));
+    apply_rollout(&mut untouched, failed(false)).expect("failed");
+    apply_rollout(&mut untouched, abort(true)).expect("the step before it can be undone");
+    assert_eq!(next_on_primary(&untouched), RolloutAction::Undo(0));
 
-    act(&mut state, failed(true)).expect("failed");
-    assert_eq!(of(&state), Move::Rest);
-    assert_eq!(id_of(act(&mut state, abort(true))), "cannot-be-undone");
+    apply_rollout(&mut state, failed(true)).expect("failed");
+    assert_eq!(next_on_primary(&state), RolloutAction::Idle);
+    assert_eq!(conflict_id(apply_rollout(&mut state, abort(true))), "cannot-be-undone");
     let mut resumed = state.clone();
-    act(&mut resumed, RolloutAct::Resume { id: rollout() }).expect("resumed");
-    assert_eq!(of(&resumed), Move::Carry(1));
-    act(&mut state, abort(false)).expect("aborting");
-    assert_eq!(of(&state), Move::CleanUp(1));
-    let cleaned = RolloutAct::Cleaned {
+    apply_rollout(&mut resumed, RolloutCommand::Resume { id: rollout() }).expect("resumed");
+    assert_eq!(next_on_primary(&resumed), RolloutAction::Execute(1));
+    apply_rollout(&mut state, abort(false)).expect("aborting");
+    assert_eq!(next_on_primary(&state), RolloutAction::CleanUp(1));
+    let cleaned = RolloutCommand::Cleaned {
         id: rollout(),
         step: 1,
         epoch: E1,
         left: "500 rows".to_owned(),
     };
-    act(&mut state, cleaned).expect("cleaned");
+    apply_rollout(&mut state, cleaned).expect("cleaned");
     assert_eq!(
         state.rollouts.current.as_ref().expect("a rollout").left,
         "500 rows"
     );
-    assert_eq!(of(&state), Move::EndAbort);
+    assert_eq!(next_on_primary(&state), RolloutAction::FinishAbort);
 }
 
 #[test]
-fn a_pause_lets_what_was_begun_be_done_and_begins_nothing() {
+fn pause_finishes_current_step_and_starts_none() {
     let mut state = started(2);
-    act(&mut state, intend(0, E1, N1)).expect("intended");
-    act(&mut state, RolloutAct::Pause { id: rollout() }).expect("paused");
-    assert_eq!(of(&state), Move::Rest);
-    act(&mut state, done(0, E1)).expect("it was under way");
-    assert_eq!((phase(&state), of(&state)), (RolloutPhase::Paused, Move::Rest));
-    act(&mut state, RolloutAct::Resume { id: rollout() }).expect("resumed");
-    assert_eq!(of(&state), Move::Intend(1));
+    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, RolloutCommand::Pause { id: rollout() }).expect("paused");
+    assert_eq!(next_on_primary(&state), RolloutAction::Idle);
+    apply_rollout(&mut state, done(0, E1)).expect("it was under way");
+    assert_eq!((phase(&state), next_on_primary(&state)), (RolloutPhase::Paused, RolloutAction::Idle));
+    apply_rollout(&mut state, RolloutCommand::Resume { id: rollout() }).expect("resumed");
+    assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(1));
 }
 
 fn any_class() -> impl Strategy<Value = StepClass> {
@@ -414,7 +414,7 @@ fn any_plan() -> impl Strategy<Value = RolloutPlan> {
 }
 
 /// Generates arbitrary rollout commands, including invalid ones.
-pub fn any_act() -> impl Strategy<Value = Command> {
+pub fn any_rollout_command() -> impl Strategy<Value = Command> {
     let id = || (0..3_u32).prop_map(|number| RequestId(format!("r{number}")));
     let epoch = || (0..4_u64).prop_map(Epoch);
     let step = || 0..3_u32;
@@ -424,28 +424,28 @@ pub fn any_act() -> impl Strategy<Value = Command> {
             ..StepReport::default()
         })
     };
-    let act = prop_oneof![
-        3 => any_plan().prop_map(|plan| RolloutAct::Start { plan }),
-        1 => id().prop_map(|id| RolloutAct::Pause { id }),
-        1 => id().prop_map(|id| RolloutAct::Resume { id }),
-        1 => (id(), any::<bool>()).prop_map(|(id, undo)| RolloutAct::Abort { id, undo }),
+    let command = prop_oneof![
+        3 => any_plan().prop_map(|plan| RolloutCommand::Start { plan }),
+        1 => id().prop_map(|id| RolloutCommand::Pause { id }),
+        1 => id().prop_map(|id| RolloutCommand::Resume { id }),
+        1 => (id(), any::<bool>()).prop_map(|(id, undo)| RolloutCommand::Abort { id, undo }),
         4 => (id(), step(), epoch(), 0..4_u64)
-            .prop_map(|(id, step, epoch, node)| RolloutAct::Intend { id, step, epoch, node: NodeId(node) }),
+            .prop_map(|(id, step, epoch, node)| RolloutCommand::Intend { id, step, epoch, node: NodeId(node) }),
         4 => (id(), step(), epoch(), report())
-            .prop_map(|(id, step, epoch, report)| RolloutAct::Done { id, step, epoch, report }),
+            .prop_map(|(id, step, epoch, report)| RolloutCommand::Done { id, step, epoch, report }),
         1 => (id(), step(), epoch(), any::<bool>())
-            .prop_map(|(id, step, epoch, begun)| RolloutAct::Failed { id, step, epoch, why: String::new(), begun }),
-        1 => (id(), epoch(), step()).prop_map(|(id, epoch, kept)| RolloutAct::Verified { id, epoch, kept, taken_back: kept % 2 == 0 }),
-        1 => (id(), step(), epoch()).prop_map(|(id, step, epoch)| RolloutAct::Undone { id, step, epoch }),
-        1 => (id(), step(), epoch()).prop_map(|(id, step, epoch)| RolloutAct::Cleaned { id, step, epoch, left: String::new() }),
+            .prop_map(|(id, step, epoch, begun)| RolloutCommand::Failed { id, step, epoch, why: String::new(), begun }),
+        1 => (id(), epoch(), step()).prop_map(|(id, epoch, kept)| RolloutCommand::Verified { id, epoch, kept, taken_back: kept % 2 == 0 }),
+        1 => (id(), step(), epoch()).prop_map(|(id, step, epoch)| RolloutCommand::Undone { id, step, epoch }),
+        1 => (id(), step(), epoch()).prop_map(|(id, step, epoch)| RolloutCommand::Cleaned { id, step, epoch, left: String::new() }),
         1 => (id(), epoch())
-            .prop_map(|(id, epoch)| RolloutAct::Finished { id, epoch, fingerprint: String::new() }),
+            .prop_map(|(id, epoch)| RolloutCommand::Finished { id, epoch, fingerprint: String::new() }),
         1 => (id(), epoch())
-            .prop_map(|(id, epoch)| RolloutAct::Aborted { id, epoch, message: String::new() }),
+            .prop_map(|(id, epoch)| RolloutCommand::Aborted { id, epoch, message: String::new() }),
     ];
-    (proptest::option::of(id()), act).prop_map(|(request, act)| Command::Rollout {
+    (proptest::option::of(id()), command).prop_map(|(request, command)| Command::Rollout {
         request,
-        act: Box::new(act),
+        act: Box::new(command),
         at: WallTime(0),
     })
 }

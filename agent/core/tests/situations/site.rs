@@ -1,18 +1,18 @@
 //! Tests standby clusters, which follow a source cluster.
 
 use crate::fixtures::*;
-use agent_core::cluster::{ClusterState, Command, OtherSite, SiteAct, SyncMode};
+use agent_core::cluster::{ClusterState, Command, SourceSite, SiteCommand, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
 use agent_core::decide::node::{NodeAction, decide};
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::not_streaming::{Answer, NotStreaming};
+use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis};
 use agent_core::pg::ControlState;
 use agent_core::time::WallTime;
 use agent_core::view::Server;
 use std::collections::BTreeMap;
 
-fn elsewhere() -> OtherSite {
-    OtherSite {
+fn source_site() -> SourceSite {
+    SourceSite {
         servers: vec![("a".to_owned(), 1), ("b".to_owned(), 2)],
         user: "site".to_owned(),
         password: "secret".into(),
@@ -21,21 +21,21 @@ fn elsewhere() -> OtherSite {
     }
 }
 
-fn told_to(state: &mut ClusterState, act: SiteAct) -> Result<(), String> {
+fn apply_site(state: &mut ClusterState, site_command: SiteCommand) -> Result<(), String> {
     let command = Command::Site {
         request: None,
-        act,
+        act: site_command,
         at: WallTime(0),
     };
     state.apply(&command).map(drop).map_err(|error| error.to_string())
 }
 
-fn follow() -> SiteAct {
-    SiteAct::Follow { site: elsewhere() }
+fn follow() -> SiteCommand {
+    SiteCommand::Follow { site: source_site() }
 }
 
-fn stopped(nodes: &[NodeId]) -> SiteAct {
-    SiteAct::Stopped {
+fn stopped(nodes: &[NodeId]) -> SiteCommand {
+    SiteCommand::Stopped {
         epoch: Epoch(1),
         released: crate::fixtures::nodes(nodes),
     }
@@ -45,37 +45,37 @@ fn stopped(nodes: &[NodeId]) -> SiteAct {
 fn following() -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = 2;
-    told_to(&mut state, follow()).expect("it serves");
-    told_to(&mut state, stopped(&[N1, N2])).expect("a majority");
+    apply_site(&mut state, follow()).expect("it serves");
+    apply_site(&mut state, stopped(&[N1, N2])).expect("a majority");
     state
 }
 
 #[test]
-fn a_cluster_follows_only_when_its_own_primary_has_ended() {
+fn follows_only_after_own_primary_has_stopped() {
     let mut state = serving(SyncMode::Quorum);
     assert!(
-        told_to(&mut state, follow()).is_err(),
+        apply_site(&mut state, follow()).is_err(),
         "an older agent knows nothing of it"
     );
     state.level = 2;
-    told_to(&mut state, follow()).expect("it serves");
-    assert!(!state.follows_another_site() && state.holder == Some(N1));
+    apply_site(&mut state, follow()).expect("it serves");
+    assert!(!state.is_standby_cluster() && state.holder == Some(N1));
     assert!(
-        told_to(&mut state, stopped(&[N1])).is_err(),
+        apply_site(&mut state, stopped(&[N1])).is_err(),
         "one of three voters"
     );
     assert!(
-        told_to(&mut state, SiteAct::TakeOver).is_err(),
+        apply_site(&mut state, SiteCommand::TakeOver).is_err(),
         "it has not stopped"
     );
-    told_to(&mut state, stopped(&[N2, N3])).expect("a majority");
-    assert!(state.follows_another_site() && state.holder.is_none() && state.sync.is_empty());
+    apply_site(&mut state, stopped(&[N2, N3])).expect("a majority");
+    assert!(state.is_standby_cluster() && state.holder.is_none() && state.sync.is_empty());
     assert_eq!(state.creator, Some(N1), "it has everything");
     assert!(!format!("{state:?}").contains("secret\""), "the password shows");
 }
 
 #[test]
-fn one_node_receives_from_the_other_site_and_the_others_from_it() {
+fn one_node_streams_from_source_and_cascades() {
     let state = following();
     let source = |node: NodeId| {
         let pg = observed(Server::Down, ControlState::ShutDown, 2);
@@ -96,7 +96,7 @@ fn one_node_receives_from_the_other_site_and_the_others_from_it() {
 }
 
 #[test]
-fn who_has_most_takes_over_and_only_when_nothing_more_is_received() {
+fn promotes_most_advanced_node_after_streaming_stops() {
     let mut state = following();
     let ahead = |reports: &mut Vec<_>, n2: u64| {
         reports.push(report(N1, standby(at(7, 300), false)));
@@ -110,13 +110,13 @@ fn who_has_most_takes_over_and_only_when_nothing_more_is_received() {
         (decision.rule.to_string(), decision.actions.first().cloned())
     };
     assert_eq!(rule(&state, 400).0, "follows-the-other-site");
-    told_to(&mut state, SiteAct::TakeOver).expect("it follows");
+    apply_site(&mut state, SiteCommand::TakeOver).expect("it follows");
     let (found, action) = rule(&state, 400);
     assert_eq!(found, "lead-the-site");
     assert!(matches!(
         action,
         Some(ClusterAction::Propose(Command::Site {
-            act: SiteAct::Lead { node: N2 },
+            act: SiteCommand::Lead { node: N2 },
             ..
         }))
     ));
@@ -133,7 +133,7 @@ fn who_has_most_takes_over_and_only_when_nothing_more_is_received() {
 }
 
 #[test]
-fn an_empty_node_does_not_lead_before_a_node_with_data_had_time_to_report() {
+fn empty_node_waits_before_becoming_lead() {
     let mut state = following();
     state.creator = None;
     let mut empty = observed(Server::NoData, ControlState::ShutDown, 2);
@@ -143,7 +143,7 @@ fn an_empty_node_does_not_lead_before_a_node_with_data_had_time_to_report() {
         view.wall = WallTime(wall);
         match decide_for_all(&view).actions.first() {
             Some(ClusterAction::Propose(Command::Site {
-                act: SiteAct::Lead { node },
+                act: SiteCommand::Lead { node },
                 ..
             })) => Some(*node),
             _ => None,
@@ -156,16 +156,16 @@ fn an_empty_node_does_not_lead_before_a_node_with_data_had_time_to_report() {
 }
 
 #[test]
-fn a_node_that_is_not_consistent_yet_restarts_to_follow_a_new_lead() {
+fn inconsistent_node_restarts_for_new_lead() {
     let mut state = following();
     let down = decide(&node_view(N3, &state, down())).actions;
     let [NodeAction::Start { conf }] = down.as_slice() else {
         panic!("{down:?}");
     };
     let mut waiting = observed(Server::Starting, ControlState::InArchiveRecovery, 2);
-    waiting.not_streaming = Some(NotStreaming {
-        answer: Some(Answer::Unreachable { why: String::new() }),
-        ..NotStreaming::default()
+    waiting.not_streaming = Some(StreamingDiagnosis {
+        answer: Some(UpstreamAnswer::Unreachable { why: String::new() }),
+        ..StreamingDiagnosis::default()
     });
     for (lead, expected) in [(N1, vec![]), (N2, vec![NodeAction::Stop])] {
         state.creator = Some(lead);

@@ -8,7 +8,7 @@ use agent_core::decide::node::{NodeAction, NodeView, decide};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::view::{MissingSlots, PgObservation};
 
-fn lacking(at_start: bool) -> PgObservation {
+fn missing_slot(at_start: bool) -> PgObservation {
     PgObservation {
         missing_slots: MissingSlots {
             names: vec!["reader".to_owned()],
@@ -37,30 +37,30 @@ fn following<'a>(
     view
 }
 
-fn starts_again(decision: &Decision<NodeAction>) -> bool {
+fn restarts(decision: &Decision<NodeAction>) -> bool {
     matches!(decision.actions.as_slice(), [NodeAction::Stop])
 }
 
 #[test]
-fn a_standby_starts_again_for_its_copies_when_no_commit_waits_for_it() {
+fn restarts_for_slot_copies_unless_commits_need_it() {
     let state = serving(SyncMode::Quorum);
     let both = [(N2, 300), (N3, 300)];
-    let ready = following(&state, N2, lacking(true), &both);
-    assert!(starts_again(&decide(&ready)));
-    let not_ready = following(&state, N2, lacking(false), &both);
+    let ready = following(&state, N2, missing_slot(true), &both);
+    assert!(restarts(&decide(&ready)));
+    let not_ready = following(&state, N2, missing_slot(false), &both);
     assert!(decide(&not_ready).actions.is_empty());
-    let needed = decide(&following(&state, N2, lacking(true), &[(N2, 300)]));
+    let needed = decide(&following(&state, N2, missing_slot(true), &[(N2, 300)]));
     assert!(needed.actions.is_empty(), "n3 does not stream");
     assert!(needed.reasons[0].found.contains("reader"), "{:?}", needed.reasons);
 }
 
 #[test]
-fn one_standby_starts_again_after_the_other() {
+fn standbys_restart_one_at_a_time() {
     let state = serving(SyncMode::Quorum);
     let both = [(N2, 300), (N3, 300)];
-    let mut last = following(&state, N3, lacking(true), &both);
-    last.peers = vec![report(N2, lacking(true)).into()];
+    let mut last = following(&state, N3, missing_slot(true), &both);
+    last.peers = vec![report(N2, missing_slot(true)).into()];
     assert!(decide(&last).actions.is_empty());
     last.peers = vec![report(N2, standby(at(2, 300), true)).into()];
-    assert!(starts_again(&decide(&last)));
+    assert!(restarts(&decide(&last)));
 }

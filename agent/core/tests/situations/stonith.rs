@@ -2,10 +2,10 @@
 
 use crate::fixtures::{
     N1, N2, N3, NOW, coordinator_view, down, node_view, nodes, primary, report, request, round, rule,
-    serving, standby, told,
+    serving, standby, pledged_at,
 };
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, EpochChange, Release, StonithMode, StonithProof, SyncMode, gate,
+    Applied, Cause, ClusterState, Command, EpochChange, Release, StonithMode, StonithProof, SyncMode, promotion_gate,
 };
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, StonithProgress, decide};
 use agent_core::decide::node::{self, NodeAction};
@@ -13,7 +13,7 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{FenceReceipt, NodeReport, WatchdogReport, WatchdogState};
 
-fn requiring() -> ClusterState {
+fn stonith_required() -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.settings.stonith = StonithMode::Required;
     state
@@ -60,7 +60,7 @@ fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
 }
 
 fn to_n2() -> EpochChange {
-    change(N2, &[(N2, told(2, 300)), (N3, told(2, 300))])
+    change(N2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))])
 }
 
 fn receipt(epoch: u64, node: NodeId) -> FenceReceipt {
@@ -73,8 +73,8 @@ fn receipt(epoch: u64, node: NodeId) -> FenceReceipt {
     }
 }
 
-fn shut(state: &ClusterState, change: &EpochChange) -> Vec<String> {
-    let gates = gate::check(state, change).into_iter().filter(|gate| !gate.open);
+fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
+    let gates = promotion_gate::check(state, change).into_iter().filter(|gate| !gate.open);
     gates
         .inspect(|gate| {
             assert!(
@@ -90,40 +90,40 @@ fn shut(state: &ClusterState, change: &EpochChange) -> Vec<String> {
 const NONE: [&str; 0] = [];
 
 #[test]
-fn the_end_of_the_lease_opens_the_gate_unless_stonith_is_required() {
+fn lease_expiry_suffices_unless_stonith_is_required() {
     let mut state = serving(SyncMode::Quorum);
     for mode in [StonithMode::None, StonithMode::BestEffort] {
         state.settings.stonith = mode;
-        assert_eq!(shut(&state, &to_n2()), NONE, "{mode:?}");
+        assert_eq!(blocked_checks(&state, &to_n2()), NONE, "{mode:?}");
     }
-    assert_eq!(shut(&requiring(), &to_n2()), ["old-holder-is-off"]);
+    assert_eq!(blocked_checks(&stonith_required(), &to_n2()), ["old-holder-is-off"]);
 }
 
 #[test]
-fn a_proof_of_this_epoch_and_holder_opens_it_and_no_other_does() {
-    let mut state = requiring();
-    let strangers = [proof(1, N3), proof(2, N1), proof(0, N1)];
-    for stranger in strangers {
-        let proof = Box::new(stranger.clone());
+fn proof_must_match_epoch_and_holder() {
+    let mut state = stonith_required();
+    let mismatched = [proof(1, N3), proof(2, N1), proof(0, N1)];
+    for wrong_proof in mismatched {
+        let proof = Box::new(wrong_proof.clone());
         let refused = state.apply(&Command::RecordStonith { request: None, proof });
-        assert!(refused.is_err(), "{stranger:?} was taken");
+        assert!(refused.is_err(), "{wrong_proof:?} was taken");
     }
-    assert_eq!(shut(&state, &to_n2()), ["old-holder-is-off"]);
+    assert_eq!(blocked_checks(&state, &to_n2()), ["old-holder-is-off"]);
     record(&mut state, proof(1, N1));
-    assert_eq!(shut(&state, &to_n2()), NONE);
+    assert_eq!(blocked_checks(&state, &to_n2()), NONE);
 }
 
 #[test]
 fn a_proof_does_not_end_the_lease() {
-    let mut state = requiring();
+    let mut state = stonith_required();
     record(&mut state, proof(1, N1));
-    let alone = change(N2, &[(N2, told(2, 300))]);
-    assert!(shut(&state, &alone).contains(&"old-holder-is-fenced".to_owned()));
+    let minority = change(N2, &[(N2, pledged_at(2, 300))]);
+    assert!(blocked_checks(&state, &minority).contains(&"old-holder-is-fenced".to_owned()));
 }
 
 #[test]
-fn the_proof_of_one_epoch_says_nothing_of_the_next() {
-    let mut state = requiring();
+fn proof_does_not_apply_to_next_epoch() {
+    let mut state = stonith_required();
     record(&mut state, proof(1, N1));
     state
         .apply(&Command::ChangeEpoch(Box::new(to_n2())))
@@ -133,45 +133,45 @@ fn the_proof_of_one_epoch_says_nothing_of_the_next() {
         [proof(1, N1)],
         "it stays in the history"
     );
-    let mut next = change(N3, &[(N1, told(2, 300)), (N3, told(2, 300))]);
+    let mut next = change(N3, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     next.from = Epoch(2);
     next.sync = rule(3, N3, 1, &[N1]);
-    assert!(shut(&state, &next).contains(&"old-holder-is-off".to_owned()));
+    assert!(blocked_checks(&state, &next).contains(&"old-holder-is-off".to_owned()));
 }
 
 #[test]
-fn the_holders_own_word_opens_it() {
-    let state = requiring();
-    let mut told_so = to_n2();
-    told_so.receipt = Some(receipt(1, N1));
-    assert_eq!(shut(&state, &told_so), NONE, "its receipt");
+fn holders_receipt_or_pledge_replaces_proof() {
+    let state = stonith_required();
+    let mut with_receipt = to_n2();
+    with_receipt.receipt = Some(receipt(1, N1));
+    assert_eq!(blocked_checks(&state, &with_receipt), NONE, "its receipt");
     for other in [receipt(0, N1), receipt(1, N3)] {
-        told_so.receipt = Some(other);
-        assert_eq!(shut(&state, &told_so), ["old-holder-is-off"], "{other:?}");
+        with_receipt.receipt = Some(other);
+        assert_eq!(blocked_checks(&state, &with_receipt), ["old-holder-is-off"], "{other:?}");
     }
-    let pledged = change(N2, &[(N1, told(2, 300)), (N2, told(2, 300))]);
+    let pledged = change(N2, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
     assert_eq!(
-        shut(&state, &pledged),
+        blocked_checks(&state, &pledged),
         NONE,
         "its pledge, with its server in recovery"
     );
     let voter_only = change(
         N2,
-        &[(N1, Release::at(None)), (N2, told(2, 300)), (N3, told(2, 300))],
+        &[(N1, Release::at(None)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
     );
     assert_eq!(
-        shut(&state, &voter_only),
+        blocked_checks(&state, &voter_only),
         ["old-holder-is-off"],
         "its vote alone says nothing of its server"
     );
 }
 
 #[test]
-fn an_operators_failover_waits_for_the_proof_as_well() {
-    let mut by_hand = to_n2();
-    by_hand.cause = Cause::ManualFailover;
-    by_hand.may_lose_bytes = Some(100);
-    assert_eq!(shut(&requiring(), &by_hand), ["old-holder-is-off"]);
+fn manual_failover_also_requires_proof() {
+    let mut manual = to_n2();
+    manual.cause = Cause::ManualFailover;
+    manual.may_lose_bytes = Some(100);
+    assert_eq!(blocked_checks(&stonith_required(), &manual), ["old-holder-is-off"]);
 }
 
 fn lost_holder(state: &ClusterState) -> CoordinatorView<'_> {
@@ -180,7 +180,7 @@ fn lost_holder(state: &ClusterState) -> CoordinatorView<'_> {
         report(N3, standby(at_300(), false)),
     ];
     let mut view = coordinator_view(N2, state, reports);
-    view.memory.round = Some(round(2, &[(N2, told(2, 300)), (N3, told(2, 300))]));
+    view.memory.round = Some(round(2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]));
     view
 }
 
@@ -210,8 +210,8 @@ fn grants(view: &CoordinatorView<'_>) -> bool {
 }
 
 #[test]
-fn a_lost_holder_is_turned_off_and_nobody_is_promoted_before() {
-    let mut state = requiring();
+fn lost_holder_is_powered_off_before_promotion() {
+    let mut state = stonith_required();
     let view = lost_holder(&state);
     assert!(turns_off(&view) && !grants(&view), "{:?}", decide(&view));
     record(&mut state, proof(1, N1));
@@ -228,22 +228,22 @@ fn best_effort_turns_off_and_does_not_wait() {
 }
 
 #[test]
-fn without_stonith_nobody_is_turned_off() {
+fn no_power_off_without_stonith() {
     let state = serving(SyncMode::Quorum);
     assert!(!turns_off(&lost_holder(&state)));
 }
 
 #[test]
-fn a_holder_that_has_given_its_receipt_is_not_turned_off() {
-    let state = requiring();
+fn receipt_makes_power_off_unnecessary() {
+    let state = stonith_required();
     let mut view = lost_holder(&state);
     view.memory.receipt = Some(receipt(1, N1));
     assert!(!turns_off(&view) && grants(&view), "{:?}", decide(&view));
 }
 
 #[test]
-fn the_receipt_of_a_former_life_proves_nothing_of_the_present_one() {
-    let state = requiring();
+fn ignores_receipt_of_previous_incarnation() {
+    let state = stonith_required();
     let mut view = lost_holder(&state);
     view.memory.receipt = Some(receipt(1, N1));
     let mut later = report(N1, down());
@@ -255,15 +255,15 @@ fn the_receipt_of_a_former_life_proves_nothing_of_the_present_one() {
 
 #[test]
 fn the_coordinator_does_not_turn_its_own_machine_off() {
-    let state = requiring();
+    let state = stonith_required();
     let mut view = lost_holder(&state);
     view.me = N1;
     assert!(!turns_off(&view));
 }
 
 #[test]
-fn one_attempt_at_a_time_and_a_pause_after_one_that_failed() {
-    let state = requiring();
+fn attempts_are_serialized_and_retried_after_pause() {
+    let state = stonith_required();
     let mut view = lost_holder(&state);
     let attempt = StonithProgress {
         epoch: Epoch(1),
@@ -290,14 +290,14 @@ fn one_attempt_at_a_time_and_a_pause_after_one_that_failed() {
     assert!(turns_off(&view), "required never gives up");
     let mut best_effort = state.clone();
     best_effort.settings.stonith = StonithMode::BestEffort;
-    let mut gave_up = lost_holder(&best_effort);
-    gave_up.memory.stonith = view.memory.stonith.clone();
-    assert!(!turns_off(&gave_up));
+    let mut exhausted = lost_holder(&best_effort);
+    exhausted.memory.stonith = view.memory.stonith.clone();
+    assert!(!turns_off(&exhausted));
 }
 
 #[test]
-fn a_machine_that_was_turned_off_does_not_take_its_epoch_up_again() {
-    let mut state = requiring();
+fn powered_off_holder_does_not_resume_its_epoch() {
+    let mut state = stonith_required();
     state.promotion = None;
     record(&mut state, proof(1, N1));
     let view = node_view(N1, &state, standby(crate::fixtures::at(1, 100), false));
@@ -320,24 +320,24 @@ fn fence(state: &mut ClusterState, node: NodeId) {
 }
 
 #[test]
-fn a_node_fenced_by_hand_is_never_granted_an_epoch_not_even_by_hand() {
+fn manually_fenced_node_is_never_granted() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N2);
     let mut change = to_n2();
-    assert_eq!(shut(&state, &change), ["target-can-hold"]);
+    assert_eq!(blocked_checks(&state, &change), ["target-can-hold"]);
     change.cause = Cause::ManualFailover;
-    assert_eq!(shut(&state, &change), ["target-can-hold"]);
+    assert_eq!(blocked_checks(&state, &change), ["target-can-hold"]);
     let unfence = Command::UnfenceNode {
         request: request("u"),
         node: N2,
         at: WallTime(6),
     };
     assert_eq!(state.apply(&unfence), Ok(Applied::Done));
-    assert_eq!(shut(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NONE);
 }
 
 #[test]
-fn the_coordinator_chooses_another_node_than_the_one_fenced_by_hand() {
+fn failover_skips_manually_fenced_node() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N2);
     let mut view = lost_holder(&state);
@@ -353,7 +353,7 @@ fn the_coordinator_chooses_another_node_than_the_one_fenced_by_hand() {
 }
 
 #[test]
-fn a_primary_fenced_by_hand_ends_its_server_and_gives_its_receipt() {
+fn manually_fenced_primary_kills_its_server() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N1);
     let serves = primary(crate::fixtures::at(2, 300), 100, 1, &[(N2, 300)]);
@@ -371,7 +371,7 @@ fn a_primary_fenced_by_hand_ends_its_server_and_gives_its_receipt() {
 }
 
 #[test]
-fn a_standby_fenced_by_hand_is_stopped_and_not_started_even_while_paused() {
+fn manually_fenced_standby_stays_stopped() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N2);
     state.pause = Some(agent_core::cluster::Pause {
@@ -389,7 +389,7 @@ fn a_standby_fenced_by_hand_is_stopped_and_not_started_even_while_paused() {
 }
 
 #[test]
-fn a_node_that_lost_its_state_stays_fenced_under_its_new_number() {
+fn replaced_member_stays_fenced() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N3);
     state.sync = vec![rule(1, N1, 1, &[N2])];
@@ -419,7 +419,7 @@ fn a_required_watchdog_is_armed_before_the_promotion() {
     let mut state = serving(SyncMode::Quorum);
     state.promotion = None;
     let mut view = node_view(N1, &state, standby(crate::fixtures::at(1, 100), false));
-    let goes_on = |view: &node::NodeView<'_>| node::decide(view).rule;
+    let fired_rule = |view: &node::NodeView<'_>| node::decide(view).rule;
     for (watchdog, rule) in [
         (None, "prepare-promotion"),
         (watchdog(WatchdogState::Absent, false), "prepare-promotion"),
@@ -428,12 +428,12 @@ fn a_required_watchdog_is_armed_before_the_promotion() {
         (watchdog(WatchdogState::Absent, true), "watchdog-cannot-be-armed"),
     ] {
         view.watchdog.clone_from(&watchdog);
-        assert_eq!(goes_on(&view), rule, "{watchdog:?}");
+        assert_eq!(fired_rule(&view), rule, "{watchdog:?}");
     }
 }
 
 #[test]
-fn a_node_without_the_watchdog_that_it_requires_is_granted_nothing() {
+fn node_missing_required_watchdog_is_not_granted() {
     let state = serving(SyncMode::Quorum);
     let mut view = lost_holder(&state);
     view.memory.receipt = Some(receipt(1, N1));

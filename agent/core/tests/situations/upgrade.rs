@@ -3,7 +3,7 @@
 
 use crate::fixtures::{request, serving};
 use agent_core::cluster::{
-    Admission, ClusterState, Command, SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeAct, UpgradeOrder,
+    ClientAdmission, ClusterState, Command, SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeRequest,
     UpgradePhase,
 };
 use agent_core::time::WallTime;
@@ -11,20 +11,20 @@ use proptest::prelude::*;
 
 const AT: WallTime = WallTime(0);
 
-fn upgrade(act: UpgradeAct) -> Command {
+fn upgrade(command: UpgradeCommand) -> Command {
     Command::Upgrade {
         request: None,
-        act: Box::new(act),
+        act: Box::new(command),
         at: AT,
     }
 }
 
-fn at_work() -> ClusterState {
+fn upgrade_started() -> ClusterState {
     let mut old = serving(SyncMode::Quorum);
     old.level = UPGRADE_LEVEL;
     let begin = Command::Upgrade {
         request: Some(request("u")),
-        act: Box::new(UpgradeAct::Begin {
+        act: Box::new(UpgradeCommand::Begin {
             to: 18,
             bin_dir: None,
             port_offset: 1,
@@ -39,12 +39,12 @@ fn at_work() -> ClusterState {
     old
 }
 
-fn of(state: &ClusterState) -> &Upgrade {
+fn upgrade_of(state: &ClusterState) -> &Upgrade {
     state.upgrade.as_ref().expect("it is under way")
 }
 
 fn reach(state: &ClusterState, phase: UpgradePhase) -> Command {
-    upgrade(UpgradeAct::Reach {
+    upgrade(UpgradeCommand::Reach {
         id: request("u"),
         epoch: state.epoch,
         turn: state.clients.turn,
@@ -54,32 +54,32 @@ fn reach(state: &ClusterState, phase: UpgradePhase) -> Command {
 
 /// An event of the model.
 #[derive(Debug, Clone, Copy)]
-enum Happens {
+enum ModelEvent {
     Write {
         new: bool,
     },
-    Order(UpgradeOrder),
+    Request(UpgradeRequest),
     /// The executor performs the current phase's step. Its messages may be delivered later.
     Step,
     /// The executor dies. Its successor does not know how far it had drained replication.
     ExecutorDies,
-    /// Delivers a message in flight. With `again`, the message also stays in flight.
-    Arrives {
-        which: usize,
-        again: bool,
+    /// Delivers a message in flight. With `duplicate`, the message also stays in flight.
+    Deliver {
+        index: usize,
+        duplicate: bool,
     },
     /// The old cluster fails over.
     NextEpoch,
 }
 
-fn happens() -> impl Strategy<Value = Happens> {
+fn any_event() -> impl Strategy<Value = ModelEvent> {
     prop_oneof![
-        3 => any::<bool>().prop_map(|new| Happens::Write { new }),
-        2 => prop_oneof![Just(UpgradeOrder::Cutover), Just(UpgradeOrder::Rollback)].prop_map(Happens::Order),
-        6 => Just(Happens::Step),
-        1 => Just(Happens::ExecutorDies),
-        6 => (any::<usize>(), any::<bool>()).prop_map(|(which, again)| Happens::Arrives { which, again }),
-        1 => Just(Happens::NextEpoch),
+        3 => any::<bool>().prop_map(|new| ModelEvent::Write { new }),
+        2 => prop_oneof![Just(UpgradeRequest::Cutover), Just(UpgradeRequest::Rollback)].prop_map(ModelEvent::Request),
+        6 => Just(ModelEvent::Step),
+        1 => Just(ModelEvent::ExecutorDies),
+        6 => (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| ModelEvent::Deliver { index, duplicate }),
+        1 => Just(ModelEvent::NextEpoch),
     ]
 }
 
@@ -98,11 +98,11 @@ struct World {
 
 impl World {
     fn write(&mut self, new: bool) {
-        let (side, has) = match new {
+        let (cluster, has) = match new {
             true => (&self.new, &mut self.new_has),
             false => (&self.old, &mut self.old_has),
         };
-        if side.clients.refused.is_none() {
+        if cluster.clients.refused.is_none() {
             assert_eq!(
                 *has, self.acknowledged,
                 "clients write to a side that lacks rows (new: {new})"
@@ -112,20 +112,20 @@ impl World {
         }
     }
 
-    fn tell_new_side(&mut self) {
+    fn notify_new_cluster(&mut self) {
         self.to_new.push(Command::AdmitClients {
             request: None,
-            wanted: of(&self.old).new_side(),
+            wanted: upgrade_of(&self.old).new_cluster_admission(),
             at: AT,
         });
     }
 
     fn step(&mut self) {
         let turn = self.old.clients.turn;
-        let next = match (of(&self.old).phase, of(&self.old).order) {
+        let next = match (upgrade_of(&self.old).phase, upgrade_of(&self.old).order) {
             (UpgradePhase::Building, _) => UpgradePhase::Copying,
             (UpgradePhase::Copying, _) => UpgradePhase::Following,
-            (UpgradePhase::Following, Some(UpgradeOrder::Cutover)) => {
+            (UpgradePhase::Following, Some(UpgradeRequest::Cutover)) => {
                 // The executor waits for its own log entry, whose number identifies the attempt.
                 let begins = reach(&self.old, UpgradePhase::CuttingOver);
                 self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.turn);
@@ -137,19 +137,19 @@ impl World {
             }
             (UpgradePhase::CuttingOver, _) => UpgradePhase::Following,
             (UpgradePhase::Switched, order) => {
-                self.tell_new_side();
-                if order == Some(UpgradeOrder::Rollback) {
+                self.notify_new_cluster();
+                if order == Some(UpgradeRequest::Rollback) {
                     let begins = reach(&self.old, UpgradePhase::RollingBack);
                     self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.turn);
-                    self.tell_new_side();
+                    self.notify_new_cluster();
                 }
                 return;
             }
             (UpgradePhase::RollingBack, _) if self.begun == Some(turn) => {
-                let wanted = of(&self.old).new_side();
+                let wanted = upgrade_of(&self.old).new_cluster_admission();
                 if self.new.clients.turn != wanted.turn {
                     // The new cluster has not yet confirmed that it has no clients.
-                    return self.tell_new_side();
+                    return self.notify_new_cluster();
                 }
                 self.old_has = self.new_has;
                 UpgradePhase::Following
@@ -161,32 +161,32 @@ impl World {
         self.to_old.push(reach(&self.old, next));
     }
 
-    fn arrives(&mut self, which: usize, again: bool) {
+    fn deliver(&mut self, index: usize, duplicate: bool) {
         let all = self.to_old.len() + self.to_new.len();
         if all == 0 {
             return;
         }
-        let which = which % all;
-        let (state, under_way, at) = match which.checked_sub(self.to_old.len()) {
-            None => (&mut self.old, &mut self.to_old, which),
+        let index = index % all;
+        let (state, in_flight, at) = match index.checked_sub(self.to_old.len()) {
+            None => (&mut self.old, &mut self.to_old, index),
             Some(at) => (&mut self.new, &mut self.to_new, at),
         };
         // Outdated messages are rejected.
-        let _ = state.apply(&under_way[at]);
-        if !again {
-            under_way.remove(at);
+        let _ = state.apply(&in_flight[at]);
+        if !duplicate {
+            in_flight.remove(at);
         }
     }
 }
 
 proptest! {
     #[test]
-    fn clients_only_write_where_everything_is(events in proptest::collection::vec(happens(), 0..120)) {
+    fn clients_write_only_to_a_complete_cluster(events in proptest::collection::vec(any_event(), 0..120)) {
         let mut new = serving(SyncMode::Quorum);
         new.level = UPGRADE_LEVEL;
-        new.clients = Admission { turn: 0, refused: Some("founded so".to_owned()) };
+        new.clients = ClientAdmission { turn: 0, refused: Some("founded so".to_owned()) };
         let mut world = World {
-            old: at_work(),
+            old: upgrade_started(),
             new,
             acknowledged: 0,
             old_has: 0,
@@ -197,14 +197,14 @@ proptest! {
         };
         for event in events {
             match event {
-                Happens::Write { new } => world.write(new),
-                Happens::Order(order) => {
-                    let _ = world.old.apply(&upgrade(UpgradeAct::Order { order }));
+                ModelEvent::Write { new } => world.write(new),
+                ModelEvent::Request(order) => {
+                    let _ = world.old.apply(&upgrade(UpgradeCommand::Order { order }));
                 }
-                Happens::Step => world.step(),
-                Happens::ExecutorDies => world.begun = None,
-                Happens::Arrives { which, again } => world.arrives(which, again),
-                Happens::NextEpoch => {
+                ModelEvent::Step => world.step(),
+                ModelEvent::ExecutorDies => world.begun = None,
+                ModelEvent::Deliver { index, duplicate } => world.deliver(index, duplicate),
+                ModelEvent::NextEpoch => {
                     world.old.epoch = world.old.epoch.next();
                     world.begun = None;
                 }
@@ -216,18 +216,18 @@ proptest! {
 }
 
 #[test]
-fn an_upgrade_needs_agents_that_know_it_and_decides_alone_about_clients() {
+fn upgrade_needs_feature_level_and_controls_admission() {
     let mut state = serving(SyncMode::Quorum);
-    let order = upgrade(UpgradeAct::Order {
-        order: UpgradeOrder::Cutover,
+    let order = upgrade(UpgradeCommand::Order {
+        order: UpgradeRequest::Cutover,
     });
     state
         .apply(&order)
         .expect_err("not every agent knows what that is");
-    let mut state = at_work();
+    let mut state = upgrade_started();
     let admit = Command::AdmitClients {
         request: None,
-        wanted: Admission {
+        wanted: ClientAdmission {
             turn: 100,
             refused: Some("by hand".to_owned()),
         },
@@ -238,15 +238,15 @@ fn an_upgrade_needs_agents_that_know_it_and_decides_alone_about_clients() {
 }
 
 #[test]
-fn one_that_was_given_up_is_remembered_for_those_who_were_away() {
-    let mut state = at_work();
-    let abort = upgrade(UpgradeAct::Order {
-        order: UpgradeOrder::Abort,
+fn aborted_upgrade_is_remembered() {
+    let mut state = upgrade_started();
+    let abort = upgrade(UpgradeCommand::Order {
+        order: UpgradeRequest::Abort,
     });
     state.apply(&abort).expect("it has not led anywhere yet");
     let aborting = reach(&state, UpgradePhase::Aborting);
     state.apply(&aborting).expect("it was ordered");
-    let gone = upgrade(UpgradeAct::Gone {
+    let gone = upgrade(UpgradeCommand::Gone {
         id: request("u"),
         epoch: state.epoch,
     });
@@ -259,10 +259,10 @@ fn one_that_was_given_up_is_remembered_for_those_who_were_away() {
 
 #[test]
 fn an_abort_survives_the_steps_that_were_already_running() {
-    let mut state = at_work();
+    let mut state = upgrade_started();
     state.level = agent_core::cluster::FEATURE_LEVEL;
-    let abort = UpgradeAct::Order {
-        order: UpgradeOrder::Abort,
+    let abort = UpgradeCommand::Order {
+        order: UpgradeRequest::Abort,
     };
     state.apply(&upgrade(abort)).expect("accepted");
     for phase in [
@@ -272,14 +272,14 @@ fn an_abort_survives_the_steps_that_were_already_running() {
     ] {
         state.apply(&reach(&state, phase)).expect("accepted");
     }
-    let failed_cutover = UpgradeAct::Note {
+    let failed_cutover = UpgradeCommand::Note {
         id: request("u"),
         text: "could not start the cutover".to_owned(),
         order_dropped: true,
         pause_ms: None,
     };
     state.apply(&upgrade(failed_cutover)).expect("accepted");
-    assert_eq!(of(&state).order, Some(UpgradeOrder::Abort));
+    assert_eq!(upgrade_of(&state).order, Some(UpgradeRequest::Abort));
     state
         .apply(&reach(&state, UpgradePhase::Aborting))
         .expect("accepted");

@@ -3,8 +3,8 @@
 
 use crate::fixtures::{N2, N3, request, serving};
 use agent_core::cluster::{
-    AccessChange, ClusterState, Command, FEATURE_LEVEL, Predecessor, StonithMode, SyncMode, UpgradeAct,
-    UpgradeOptions, UpgradeOrder, UpgradePhase, UpgradeUpdate,
+    CredentialChange, ClusterState, Command, FEATURE_LEVEL, Predecessor, StonithMode, SyncMode, UpgradeCommand,
+    UpgradeOptions, UpgradeRequest, UpgradePhase, UpgradeUpdate,
 };
 use agent_core::time::WallTime;
 
@@ -15,39 +15,39 @@ fn apply(state: &mut ClusterState, command: &Command) {
     state.apply(command).expect("accepted");
 }
 
-fn act(state: &mut ClusterState, act: UpgradeAct) {
+fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) {
     let command = Command::Upgrade {
         request: Some(request("u")),
-        act: Box::new(act),
+        act: Box::new(upgrade_command),
         at: AT,
     };
     apply(state, &command);
 }
 
-fn reach(state: &mut ClusterState, order: Option<UpgradeOrder>, phases: &[UpgradePhase]) {
+fn reach(state: &mut ClusterState, order: Option<UpgradeRequest>, phases: &[UpgradePhase]) {
     if let Some(order) = order {
-        act(state, UpgradeAct::Order { order });
+        apply_upgrade(state, UpgradeCommand::Order { order });
     }
     for phase in phases {
-        let step = UpgradeAct::Reach {
+        let step = UpgradeCommand::Reach {
             id: request("u"),
             epoch: state.epoch,
             turn: state.clients.turn,
             phase: *phase,
         };
-        act(state, step);
+        apply_upgrade(state, step);
     }
 }
 
 fn update(state: &mut ClusterState, update: UpgradeUpdate) {
     let id = request("u");
-    act(state, UpgradeAct::Update { id, update });
+    apply_upgrade(state, UpgradeCommand::Update { id, update });
 }
 
 fn cut_over(old: &mut ClusterState) {
     reach(
         old,
-        Some(UpgradeOrder::Cutover),
+        Some(UpgradeRequest::Cutover),
         &[UpgradePhase::CuttingOver, UpgradePhase::Switched],
     );
 }
@@ -57,7 +57,7 @@ fn clusters() -> (ClusterState, ClusterState) {
     let mut new = serving(SyncMode::Quorum);
     new.level = FEATURE_LEVEL;
     let mut old = new.clone();
-    let begin = UpgradeAct::Begin {
+    let begin = UpgradeCommand::Begin {
         to: 18,
         bin_dir: None,
         port_offset: 1,
@@ -69,7 +69,7 @@ fn clusters() -> (ClusterState, ClusterState) {
             ..UpgradeOptions::default()
         },
     };
-    act(&mut old, begin);
+    apply_upgrade(&mut old, begin);
     reach(&mut old, None, &[UpgradePhase::Copying, UpgradePhase::Following]);
     (old, new)
 }
@@ -90,7 +90,7 @@ fn revoke(state: &mut ClusterState, name: &str) {
     let command = Command::ChangeAccess {
         request: request("revoke"),
         name: name.to_owned(),
-        change: AccessChange::Revoked,
+        change: CredentialChange::Revoked,
         at: AT,
     };
     apply(state, &command);
@@ -106,7 +106,7 @@ fn inherit(new: &mut ClusterState, from: Predecessor) {
 }
 
 #[test]
-fn changes_arrive_in_order_and_leave_the_new_clusters_own_alone() {
+fn inherits_changes_in_order_and_keeps_local_ones() {
     let (mut old, mut new) = clusters();
     set(&mut old, "postgres.work_mem", "7MB");
     set(&mut old, "postgres.archive_command", "cp %p /archive");
@@ -139,7 +139,7 @@ fn only_the_cluster_with_the_clients_inherits_stonith() {
     assert_eq!(new.settings.stonith, old.settings.stonith);
     reach(
         &mut old,
-        Some(UpgradeOrder::Rollback),
+        Some(UpgradeRequest::Rollback),
         &[UpgradePhase::RollingBack, UpgradePhase::Following],
     );
     inherit(&mut new, message(&old));
@@ -163,24 +163,24 @@ fn a_rollback_keeps_what_was_changed_on_the_new_cluster() {
 }
 
 #[test]
-fn old_standbys_bypass_forwarded_ports_and_stop_when_they_are_replaced() {
+fn old_standbys_bypass_forwarded_ports_until_replaced() {
     let (mut old, _) = clusters();
     let port = |state: &ClusterState| state.replication_address(N2).expect("a data node").1;
-    let own = port(&old);
+    let base_port = port(&old);
     update(&mut old, UpgradeUpdate::ForwardPorts(true));
-    assert_eq!(port(&old), own);
+    assert_eq!(port(&old), base_port);
     cut_over(&mut old);
-    assert_eq!((port(&old), old.stands_still()), (own + 2, None));
+    assert_eq!((port(&old), old.stopped_by_upgrade()), (base_port + 2, None));
     reach(
         &mut old,
-        Some(UpgradeOrder::Finish),
+        Some(UpgradeRequest::Finish),
         &[UpgradePhase::Finishing, UpgradePhase::Finished],
     );
-    assert_eq!(old.stands_still(), Some(UpgradePhase::Finished));
+    assert_eq!(old.stopped_by_upgrade(), Some(UpgradePhase::Finished));
 }
 
 #[test]
-fn an_upgrade_that_a_release_has_started_keeps_the_new_clusters_settings() {
+fn upgrade_from_older_release_keeps_new_settings() {
     let (mut old, mut new) = clusters();
     old.upgrade.as_mut().expect("an upgrade").options = UpgradeOptions::default();
     set(&mut new, "dump_keep", "3");

@@ -1,15 +1,15 @@
 //! Applies statements to the catalog. Only details that the analysis of later statements needs are tracked.
 
-use super::{Catalog, Domain, Index, Kind, Names, Sequence, Table, Trigger};
-use crate::model::{Act, DomainAct, DroppedKind, IndexAct, Name, TypeAct, identifier};
+use super::{Catalog, Domain, Index, Kind, PendingNames, Sequence, Table, Trigger};
+use crate::model::{StatementKind, DomainAction, DroppedKind, IndexAction, Name, TypeAction, identifier};
 
 impl Catalog {
     /// Updates the catalog with the effects of a statement.
-    pub fn apply(&mut self, act: &Act) {
-        self.track_rows(act);
-        match act {
-            Act::CreateTable { .. } => self.create_table(act),
-            Act::AlterTable {
+    pub fn apply(&mut self, statement: &StatementKind) {
+        self.track_rows(statement);
+        match statement {
+            StatementKind::CreateTable { .. } => self.create_table(statement),
+            StatementKind::AlterTable {
                 kind, table, parts, ..
             } => {
                 let mut table = self.resolve(table);
@@ -17,7 +17,7 @@ impl Catalog {
                     self.alter_table(*kind, &mut table, &part.action);
                 }
             }
-            Act::CreateIndex {
+            StatementKind::CreateIndex {
                 index,
                 table,
                 unique,
@@ -31,7 +31,7 @@ impl Catalog {
                 let table = self.resolve(table);
                 let name = index
                     .clone()
-                    .unwrap_or_else(|| self.free_name(&table, &key_names(keys), "idx", &Names::default()));
+                    .unwrap_or_else(|| self.choose_name(&table, &key_names(keys), "idx", &PendingNames::default()));
                 let index = Index {
                     table: table.clone(),
                     unique: *unique,
@@ -41,26 +41,26 @@ impl Catalog {
                     predicate: predicate.clone(),
                     definition: definition.clone(),
                 };
-                self.put_index(table.beside(name), index);
+                self.put_index(table.in_same_schema(name), index);
             }
-            Act::AlterIndex { index, what } => {
+            StatementKind::AlterIndex { index, what } => {
                 let index = self.resolve(index);
-                if let IndexAct::Rename(to) = what
-                    && let Some(table) = self.indexes.get(&index).map(|known| known.table.clone())
+                if let IndexAction::Rename(to) = what
+                    && let Some(table) = self.indexes.get(&index).map(|entry| entry.table.clone())
                 {
                     self.rename_constraint(&table, &index.name, to);
                 }
             }
-            Act::Drop { kind, names, .. } => {
+            StatementKind::Drop { kind, names, .. } => {
                 for name in names {
                     let name = match kind {
                         DroppedKind::Domain | DroppedKind::Type => self.resolve_type(name),
                         _ => self.resolve(name),
                     };
-                    self.forget(*kind, &name);
+                    self.drop_object(*kind, &name);
                 }
             }
-            Act::CreateView {
+            StatementKind::CreateView {
                 view,
                 or_replace,
                 materialized,
@@ -68,12 +68,12 @@ impl Catalog {
                 body,
                 ..
             } => {
-                let view = self.place(view);
+                let view = self.qualify_new(view);
                 let read: Vec<Name> = reads.iter().map(|name| self.resolve(name)).collect();
                 if *or_replace && self.tables.contains_key(&view) {
-                    self.change(&view, |known| {
-                        known.reads = read;
-                        known.body.clone_from(body);
+                    self.update_table(&view, |entry| {
+                        entry.reads = read;
+                        entry.body.clone_from(body);
                     });
                     return;
                 }
@@ -87,21 +87,21 @@ impl Catalog {
                 table.body.clone_from(body);
                 self.put_table(view, table);
             }
-            Act::CreateSequence {
+            StatementKind::CreateSequence {
                 sequence, owned_by, ..
             } => {
                 let owned_by = owned_by.as_ref().map(|table| self.resolve(table));
-                let name = self.place(sequence);
+                let name = self.qualify_new(sequence);
                 self.sequences.insert(
                     name,
                     Sequence {
-                        made: self.file,
+                        created_in: self.file,
                         owned_by,
                     },
                 );
             }
-            Act::AlterSequence { sequence, what } => self.alter_sequence(sequence, what),
-            Act::CreateDomain {
+            StatementKind::AlterSequence { sequence, what } => self.alter_sequence(sequence, what),
+            StatementKind::CreateDomain {
                 domain,
                 ty,
                 constrained,
@@ -109,45 +109,45 @@ impl Catalog {
                 let domain_info = Domain {
                     base: ty.clone(),
                     constrained: *constrained,
-                    made: self.file,
+                    created_in: self.file,
                 };
-                self.domains.insert(self.place(domain), domain_info);
+                self.domains.insert(self.qualify_new(domain), domain_info);
             }
-            Act::AlterDomain { domain, what } => {
+            StatementKind::AlterDomain { domain, what } => {
                 let domain = self.resolve_type(domain);
                 match what {
-                    DomainAct::AddConstraint { .. } | DomainAct::SetNotNull => {
-                        if let Some(known) = self.domains.get_mut(&domain) {
-                            known.constrained = true;
+                    DomainAction::AddConstraint { .. } | DomainAction::SetNotNull => {
+                        if let Some(entry) = self.domains.get_mut(&domain) {
+                            entry.constrained = true;
                         }
                     }
-                    DomainAct::Rename(to) => self.rename_type(&domain, &domain.beside(to.clone())),
-                    DomainAct::SetSchema(schema) => self.move_type(&domain, schema),
+                    DomainAction::Rename(to) => self.rename_type(&domain, &domain.in_same_schema(to.clone())),
+                    DomainAction::SetSchema(schema) => self.move_type(&domain, schema),
                     _ => {}
                 }
             }
-            Act::CreateType { name, .. } => {
-                self.types.insert(self.place(name), self.file);
+            StatementKind::CreateType { name, .. } => {
+                self.types.insert(self.qualify_new(name), self.file);
             }
-            Act::AlterType { name, what } => {
+            StatementKind::AlterType { name, what } => {
                 let name = self.resolve_type(name);
                 match what {
-                    TypeAct::Rename(to) => self.rename_type(&name, &name.beside(to.clone())),
-                    TypeAct::SetSchema(schema) => self.move_type(&name, schema),
+                    TypeAction::Rename(to) => self.rename_type(&name, &name.in_same_schema(to.clone())),
+                    TypeAction::SetSchema(schema) => self.move_type(&name, schema),
                     _ => {}
                 }
             }
-            Act::CreateFunction { name, volatile, body } => {
-                let known = self.functions.entry(name.name.clone()).or_default();
-                known.volatile = *volatile;
+            StatementKind::CreateFunction { name, volatile, body } => {
+                let entry = self.functions.entry(name.name.clone()).or_default();
+                entry.volatile = *volatile;
                 // Overloads share one entry, because a call could resolve to any of them.
-                known.body.words.extend(body.words.iter().cloned());
-                known.body.hidden |= body.hidden;
+                entry.body.words.extend(body.words.iter().cloned());
+                entry.body.opaque |= body.opaque;
             }
-            Act::CreateOperator { function } => {
-                self.unseen.insert(function.clone());
+            StatementKind::CreateOperator { function } => {
+                self.implicit_functions.insert(function.clone());
             }
-            Act::CreateTrigger {
+            StatementKind::CreateTrigger {
                 name,
                 table,
                 on_update,
@@ -160,7 +160,7 @@ impl Catalog {
                 each_row: *each_row,
                 function: function.clone(),
             }),
-            Act::TableProperty { what, name, table } => {
+            StatementKind::TableProperty { what, name, table } => {
                 let table = self.resolve(table);
                 match *what {
                     "CREATE RULE" => self.triggers.push(Trigger {
@@ -176,7 +176,7 @@ impl Catalog {
                     _ => {}
                 }
             }
-            Act::Publication {
+            StatementKind::Publication {
                 name,
                 tables,
                 all_tables,
@@ -189,33 +189,33 @@ impl Catalog {
                     self.published.insert(self.resolve(table), name.clone());
                 }
             }
-            Act::With { changes, query } => {
-                for act in changes.iter().chain([&**query]) {
-                    self.apply(act);
+            StatementKind::With { changes, query } => {
+                for statement in changes.iter().chain([&**query]) {
+                    self.apply(statement);
                 }
             }
-            Act::RenameSchema { from, to } => {
+            StatementKind::RenameSchema { from, to } => {
                 let tables: Vec<Name> = self.in_schema(from).cloned().collect();
                 for table in tables {
                     self.rename_table(&table, &Name::new(Some(to.clone()), table.name.clone()));
                 }
-                let there = Name::new(Some(from.clone()), "").schema;
+                let old_schema = Name::new(Some(from.clone()), "").schema;
                 let types = self.types.keys().chain(self.domains.keys());
-                let types: Vec<Name> = types.filter(|name| name.schema == there).cloned().collect();
+                let types: Vec<Name> = types.filter(|name| name.schema == old_schema).cloned().collect();
                 for ty in types {
                     self.move_type(&ty, to);
                 }
             }
-            Act::Set { name, value, .. } if name == "search_path" => {
+            StatementKind::Set { name, value, .. } if name == "search_path" => {
                 let first = value
                     .split(',')
                     .next()
                     .unwrap_or_default()
                     .trim()
                     .trim_matches(['\'', '"']);
-                let plain =
+                let is_default_path =
                     first.is_empty() || first == "public" || first == "default" || first == "pg_catalog";
-                self.search_path = (!plain).then(|| identifier::truncate(first).to_owned());
+                self.search_path = (!is_default_path).then(|| identifier::truncate(first).to_owned());
             }
             _ => {}
         }

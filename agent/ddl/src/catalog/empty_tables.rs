@@ -1,36 +1,36 @@
 //! Tracks which new tables are still empty. Validating their foreign keys does not read the referenced table.
 
 use super::{Catalog, Kind};
-use crate::model::{Act, Name, TableAction};
+use crate::model::{StatementKind, Name, TableAction};
 
 impl Catalog {
     /// Whether the current file created the table and all of its partitions, and cannot have added rows to them.
     #[must_use]
     pub fn is_empty_table(&self, table: &Name) -> bool {
-        let empty = |name: &Name| self.fresh(name) && self.table(name).is_some_and(|known| known.empty);
+        let empty = |name: &Name| self.is_new(name) && self.table(name).is_some_and(|known| known.empty);
         empty(table) && self.descendants(table).iter().all(empty)
     }
 
     /// Records the tables that a statement may add rows to.
-    pub(super) fn track_rows(&mut self, act: &Act) {
-        match act {
+    pub(super) fn track_rows(&mut self, statement: &StatementKind) {
+        match statement {
             // `Update` includes MERGE.
-            Act::Insert { table, .. }
-            | Act::Update { table, .. }
-            | Act::Delete { table, .. }
-            | Act::Copy {
+            StatementKind::Insert { table, .. }
+            | StatementKind::Update { table, .. }
+            | StatementKind::Delete { table, .. }
+            | StatementKind::Copy {
                 table: Some(table),
                 into: true,
             } => {
                 let table = self.resolve(table);
-                let view = self.table(&table).is_some_and(|known| known.kind == Kind::View);
+                let view = self.table(&table).is_some_and(|entry| entry.kind == Kind::View);
                 if view || !self.triggers.is_empty() {
                     self.mark_all_filled();
                 } else {
                     self.mark_filled(&table);
                 }
             }
-            Act::AlterTable { table, parts, .. } => {
+            StatementKind::AlterTable { table, parts, .. } => {
                 for part in parts {
                     if let TableAction::AttachPartition { child, .. } = &part.action
                         && !self.is_empty_table(&self.resolve(child))
@@ -39,8 +39,8 @@ impl Catalog {
                     }
                 }
             }
-            Act::Query { calls, .. } if !calls.is_empty() => self.mark_all_filled(),
-            Act::Opaque { .. } | Act::Meta(_) | Act::Unread { .. } => self.mark_all_filled(),
+            StatementKind::Query { calls, .. } if !calls.is_empty() => self.mark_all_filled(),
+            StatementKind::Opaque { .. } | StatementKind::PsqlCommand(_) | StatementKind::Unparsed { .. } => self.mark_all_filled(),
             _ => {}
         }
     }

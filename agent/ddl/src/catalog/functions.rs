@@ -5,35 +5,35 @@ use std::sync::LazyLock;
 
 /// Classifies a name that is followed by a parenthesis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Known {
+pub enum FunctionKind {
     /// An SQL keyword, as in `in (` or `varchar (`.
-    Grammar,
+    Keyword,
     /// A function that returns the same value for all rows of a statement.
-    Steady,
+    NonVolatile,
     /// A function with at least one volatile overload.
     Volatile,
 }
 
-static SERVERS_OWN: LazyLock<HashMap<&str, Known>> = LazyLock::new(|| {
-    let mut known = HashMap::new();
-    let mut kind = Known::Grammar;
+static BUILTINS: LazyLock<HashMap<&str, FunctionKind>> = LazyLock::new(|| {
+    let mut kinds = HashMap::new();
+    let mut kind = FunctionKind::Keyword;
     let table = include_str!("functions.txt");
     for line in table.lines().filter(|line| !line.starts_with('#')) {
         match line {
-            "grammar:" => kind = Known::Grammar,
-            "steady:" => kind = Known::Steady,
-            "volatile:" => kind = Known::Volatile,
+            "grammar:" => kind = FunctionKind::Keyword,
+            "steady:" => kind = FunctionKind::NonVolatile,
+            "volatile:" => kind = FunctionKind::Volatile,
             // Names such as `left` and `like` stay classified as keywords. No function with such a name is volatile.
             names => names.split(' ').for_each(|name| {
-                known.entry(name).or_insert(kind);
+                kinds.entry(name).or_insert(kind);
             }),
         }
     }
-    known
+    kinds
 });
 
 /// Volatile functions of common extensions that have no side effects.
-const EXTENSIONS: [&str; 5] = [
+const VOLATILE_EXTENSION_FUNCTIONS: [&str; 5] = [
     "gen_random_bytes",
     "gen_salt",
     "uuid_generate_v1",
@@ -43,12 +43,12 @@ const EXTENSIONS: [&str; 5] = [
 
 /// Classifies a built-in function or one from a common extension. The name includes a schema if the call did.
 #[must_use]
-pub fn known(function: &str) -> Option<Known> {
+pub fn function_kind(function: &str) -> Option<FunctionKind> {
     let name = function.rsplit('.').next().unwrap_or_default();
-    if EXTENSIONS.contains(&name) {
-        return Some(Known::Volatile);
+    if VOLATILE_EXTENSION_FUNCTIONS.contains(&name) {
+        return Some(FunctionKind::Volatile);
     }
-    SERVERS_OWN.get(function).copied()
+    BUILTINS.get(function).copied()
 }
 
 #[cfg(test)]
@@ -56,24 +56,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn functions_are_known_by_the_worst_of_their_name() {
+    fn classifies_functions_by_most_volatile_overload() {
         for (name, expected) in [
-            ("array_to_string", Some(Known::Steady)),
-            ("inet_client_addr", Some(Known::Steady)),
-            ("now", Some(Known::Steady)),
-            ("power", Some(Known::Steady)),
-            ("repeat", Some(Known::Steady)),
-            ("clock_timestamp", Some(Known::Volatile)),
-            ("gen_random_uuid", Some(Known::Volatile)),
-            ("nextval", Some(Known::Volatile)),
-            ("uuidv7", Some(Known::Volatile)),
-            ("extensions.uuid_generate_v4", Some(Known::Volatile)),
-            ("coalesce", Some(Known::Grammar)),
-            ("varchar", Some(Known::Grammar)),
+            ("array_to_string", Some(FunctionKind::NonVolatile)),
+            ("inet_client_addr", Some(FunctionKind::NonVolatile)),
+            ("now", Some(FunctionKind::NonVolatile)),
+            ("power", Some(FunctionKind::NonVolatile)),
+            ("repeat", Some(FunctionKind::NonVolatile)),
+            ("clock_timestamp", Some(FunctionKind::Volatile)),
+            ("gen_random_uuid", Some(FunctionKind::Volatile)),
+            ("nextval", Some(FunctionKind::Volatile)),
+            ("uuidv7", Some(FunctionKind::Volatile)),
+            ("extensions.uuid_generate_v4", Some(FunctionKind::Volatile)),
+            ("coalesce", Some(FunctionKind::Keyword)),
+            ("varchar", Some(FunctionKind::Keyword)),
             ("app.power", None),
             ("change_it", None),
         ] {
-            assert_eq!(known(name), expected, "{name}");
+            assert_eq!(function_kind(name), expected, "{name}");
         }
     }
 }

@@ -3,19 +3,19 @@
 pub(crate) mod apply;
 mod empty_tables;
 pub(crate) mod functions;
-mod links;
-mod looks;
+mod references;
+mod dependencies;
 mod naming;
 mod renames;
 mod tables;
 mod type_change;
 
 pub(crate) use apply::key_names;
-use functions::Known;
-use links::{Link, Links};
-pub use looks::{Function, Trigger};
-pub use naming::Names;
-pub use type_change::{Change, Domains, type_change};
+use functions::FunctionKind;
+use references::{Link, Links};
+pub use dependencies::{Function, Trigger};
+pub use naming::PendingNames;
+pub use type_change::{TypeChangeCost, Domains, type_change};
 
 use crate::model::{Body, Column, Constraint, ConstraintKind, Expr, Name, TypeName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ pub struct Catalog {
     /// Functions created by the script or the dump.
     pub functions: BTreeMap<String, Function>,
     /// Functions that operators and casts call.
-    pub unseen: BTreeSet<String>,
+    pub implicit_functions: BTreeSet<String>,
     /// Triggers and rules, which add side effects to statements on their table.
     pub triggers: Vec<Trigger>,
     /// Maps each published table to its publication.
@@ -59,7 +59,7 @@ pub enum Kind {
 pub struct Table {
     pub kind: Kind,
     /// The number of the file that created the table, or 0 if it already existed.
-    pub made: u32,
+    pub created_in: u32,
     /// No statement since its creation can have added rows.
     pub empty: bool,
     pub columns: Vec<Column>,
@@ -87,7 +87,7 @@ pub struct Index {
 
 #[derive(Debug, Clone)]
 pub struct Sequence {
-    pub made: u32,
+    pub created_in: u32,
     pub owned_by: Option<Name>,
 }
 
@@ -95,7 +95,7 @@ pub struct Sequence {
 pub struct Domain {
     pub base: TypeName,
     pub constrained: bool,
-    pub made: u32,
+    pub created_in: u32,
 }
 
 impl Catalog {
@@ -104,9 +104,9 @@ impl Catalog {
     pub fn resolve(&self, name: &Name) -> Name {
         match &self.search_path {
             Some(schema) if !name.qualified() => {
-                let there = Name::new(Some(schema.clone()), name.name.clone());
-                if self.is_relation(&there) {
-                    there
+                let qualified = Name::new(Some(schema.clone()), name.name.clone());
+                if self.is_relation(&qualified) {
+                    qualified
                 } else {
                     name.clone()
                 }
@@ -123,7 +123,7 @@ impl Catalog {
 
     /// Returns the name of a newly created object, qualified by the search path.
     #[must_use]
-    pub fn place(&self, name: &Name) -> Name {
+    pub fn qualify_new(&self, name: &Name) -> Name {
         match &self.search_path {
             Some(schema) if !name.qualified() => Name::new(Some(schema.clone()), name.name.clone()),
             _ => name.clone(),
@@ -133,8 +133,8 @@ impl Catalog {
     /// Returns whether a function is volatile, or `None` if it is unknown. The name includes a schema if the call did.
     #[must_use]
     pub fn volatile(&self, function: &str) -> Option<bool> {
-        match functions::known(function) {
-            Some(known) => Some(known == Known::Volatile),
+        match functions::function_kind(function) {
+            Some(kind) => Some(kind == FunctionKind::Volatile),
             None => {
                 let name = function.rsplit('.').next().unwrap_or_default();
                 self.functions.get(name).map(|function| function.volatile)
@@ -148,31 +148,31 @@ impl Catalog {
     }
 
     /// Returns the number of the file that created a relation or type, or 0 if it already existed or is unknown.
-    fn made(&self, name: &Name) -> u32 {
+    fn created_in(&self, name: &Name) -> u32 {
         if let Some(table) = self.tables.get(name) {
-            return table.made;
+            return table.created_in;
         }
         if let Some(index) = self.indexes.get(name) {
-            return self.made(&index.table);
+            return self.created_in(&index.table);
         }
-        let sequence = self.sequences.get(name).map(|known| known.made);
-        let domain = || self.domains.get(name).map(|known| known.made);
+        let sequence = self.sequences.get(name).map(|known| known.created_in);
+        let domain = || self.domains.get(name).map(|known| known.created_in);
         let ty = || self.types.get(name).copied();
         sequence.or_else(domain).or_else(ty).unwrap_or(0)
     }
 
     /// Returns whether the current file created the relation or type, so that no other session can be using it yet.
     #[must_use]
-    pub fn fresh(&self, name: &Name) -> bool {
-        let made = self.made(name);
-        made > 0 && made == self.file
+    pub fn is_new(&self, name: &Name) -> bool {
+        let created_in = self.created_in(name);
+        created_in > 0 && created_in == self.file
     }
 
     /// Returns whether an earlier analyzed file created the object. If that file is deployed, the object is in use.
     #[must_use]
-    pub fn earlier(&self, name: &Name) -> bool {
-        let made = self.made(name);
-        made > 0 && made < self.file
+    pub fn is_from_earlier_file(&self, name: &Name) -> bool {
+        let created_in = self.created_in(name);
+        created_in > 0 && created_in < self.file
     }
 
     #[must_use]
@@ -190,7 +190,7 @@ impl Catalog {
         let mut found: Vec<Name> = Vec::new();
         let mut todo = vec![table.clone()];
         while let Some(parent) = todo.pop() {
-            for name in self.links.to(Link::Child, &parent) {
+            for name in self.links.referrers(Link::Child, &parent) {
                 if !found.contains(name) && name != table {
                     found.push(name.clone());
                     todo.push(name.clone());
@@ -202,14 +202,14 @@ impl Catalog {
 
     /// Returns the tables and views of a schema.
     pub fn in_schema(&self, schema: &str) -> impl Iterator<Item = &Name> {
-        let there = Name::new(Some(schema.to_owned()), "").schema;
-        self.tables.keys().filter(move |name| name.schema == there)
+        let normalized_schema = Name::new(Some(schema.to_owned()), "").schema;
+        self.tables.keys().filter(move |name| name.schema == normalized_schema)
     }
 
     /// Returns the direct partitions of a table.
     pub fn partitions<'a>(&'a self, parent: &'a Name) -> impl Iterator<Item = &'a Name> {
         self.links
-            .to(Link::Child, parent)
+            .referrers(Link::Child, parent)
             .filter(|name| self.tables.get(*name).is_some_and(|table| table.bound.is_some()))
     }
 
@@ -231,9 +231,9 @@ impl Catalog {
 
     /// Returns each foreign key that references `parent`, with its table.
     pub fn referencing<'a>(&'a self, parent: &'a Name) -> impl Iterator<Item = (&'a Name, &'a Constraint)> {
-        let there = self.links.to(Link::Key, parent);
-        let there = there.filter_map(|name| self.tables.get_key_value(name));
-        there.flat_map(move |(name, table)| {
+        let children = self.links.referrers(Link::ForeignKey, parent);
+        let children = children.filter_map(|name| self.tables.get_key_value(name));
+        children.flat_map(move |(name, table)| {
             table
                 .constraints
                 .iter()
@@ -246,22 +246,22 @@ impl Catalog {
 
     /// Returns the views that read `table` directly.
     pub fn views_of<'a>(&'a self, table: &'a Name) -> impl Iterator<Item = &'a Name> {
-        self.links.to(Link::Reader, table)
+        self.links.referrers(Link::View, table)
     }
 
     pub fn indexes_of<'a>(&'a self, table: &'a Name) -> impl Iterator<Item = (&'a Name, &'a Index)> {
-        let there = self.links.to(Link::Index, table);
-        there.filter_map(|name| self.indexes.get_key_value(name))
+        let index_names = self.links.referrers(Link::Index, table);
+        index_names.filter_map(|name| self.indexes.get_key_value(name))
     }
 
     /// Returns the tables that have a column of this domain.
     #[must_use]
     pub fn users_of_domain(&self, domain: &Name) -> Vec<Name> {
-        let written = domain.folded();
+        let type_name = domain.folded();
         self.tables
             .iter()
             .filter(|(_, table)| {
-                table.kind == Kind::Table && table.columns.iter().any(|column| column.ty.base == written)
+                table.kind == Kind::Table && table.columns.iter().any(|column| column.ty.base == type_name)
             })
             .map(|(name, _)| name.clone())
             .collect()
@@ -301,9 +301,9 @@ impl Catalog {
     /// Resolves a type or domain name as written in a statement, using the search path.
     #[must_use]
     pub fn resolve_type(&self, name: &Name) -> Name {
-        let there = self.place(name);
-        if self.domains.contains_key(&there) || self.types.contains_key(&there) {
-            there
+        let qualified = self.qualify_new(name);
+        if self.domains.contains_key(&qualified) || self.types.contains_key(&qualified) {
+            qualified
         } else {
             name.clone()
         }
@@ -312,10 +312,10 @@ impl Catalog {
 
 impl Table {
     #[must_use]
-    pub fn new(kind: Kind, made: u32) -> Table {
+    pub fn new(kind: Kind, created_in: u32) -> Table {
         Table {
             kind,
-            made,
+            created_in,
             empty: false,
             columns: Vec::new(),
             constraints: Vec::new(),

@@ -2,24 +2,24 @@
 
 use super::Catalog;
 use crate::model::{Constraint, ConstraintKind, Name, identifier};
-use crate::read::key_parts;
+use crate::parse::key_parts;
 
 /// Names that the current statement assigns or frees, and that are not yet reflected in the catalog.
 #[derive(Debug, Clone, Default)]
-pub struct Names {
-    pub given: Vec<String>,
+pub struct PendingNames {
+    pub assigned: Vec<String>,
     pub dropped: Vec<String>,
     /// Columns that the statement adds.
     pub columns: Vec<String>,
 }
 
-impl Names {
-    fn taken(&self, name: &str, catalog: &Catalog, table: &Name) -> bool {
-        if self.given.iter().any(|given| given == name) {
+impl PendingNames {
+    fn is_taken(&self, name: &str, catalog: &Catalog, table: &Name) -> bool {
+        if self.assigned.iter().any(|given| given == name) {
             return true;
         }
-        let there = table.beside(name);
-        (catalog.is_constraint(&there) || catalog.is_relation(&there))
+        let qualified = table.in_same_schema(name);
+        (catalog.is_constraint(&qualified) || catalog.is_relation(&qualified))
             && !self.dropped.iter().any(|dropped| dropped == name)
     }
 }
@@ -27,20 +27,20 @@ impl Names {
 impl Catalog {
     /// Returns `table_second_label`, with a numeric suffix if that name is taken.
     #[must_use]
-    pub fn free_name(&self, table: &Name, second: &str, label: &str, names: &Names) -> String {
+    pub fn choose_name(&self, table: &Name, second: &str, label: &str, names: &PendingNames) -> String {
         let plain = object_name(&table.name, second, label);
-        if !names.taken(&plain, self, table) {
+        if !names.is_taken(&plain, self, table) {
             return plain;
         }
         (1_u64..)
             .map(|number| object_name(&table.name, second, &format!("{label}{number}")))
-            .find(|name| !names.taken(name, self, table))
+            .find(|name| !names.is_taken(name, self, table))
             .unwrap_or(plain)
     }
 
     /// Returns the constraint's explicit name, or the name that the server would generate.
     #[must_use]
-    pub fn constraint_name(&self, table: &Name, constraint: &Constraint, names: &Names) -> String {
+    pub fn constraint_name(&self, table: &Name, constraint: &Constraint, names: &PendingNames) -> String {
         if let Some(name) = &constraint.name {
             return name.clone();
         }
@@ -80,23 +80,23 @@ impl Catalog {
             ConstraintKind::ForeignKey { columns, .. } => (columns.join("_"), "fkey"),
             ConstraintKind::Exclude { columns } => (columns.join("_"), "excl"),
         };
-        self.free_name(table, &second, label, names)
+        self.choose_name(table, &second, label, names)
     }
 }
 
 /// Joins the parts with `_`, truncating the longer of the first two until the name fits.
 pub(super) fn object_name(first: &str, second: &str, label: &str) -> String {
     let separators = if second.is_empty() { 1 } else { 2 };
-    let room = identifier::MAX_BYTES.saturating_sub(label.len() + separators);
-    let (mut one, mut two) = (first.len(), second.len());
-    while one + two > room {
-        if one > two {
-            one -= 1;
+    let available = identifier::MAX_BYTES.saturating_sub(label.len() + separators);
+    let (mut first_len, mut second_len) = (first.len(), second.len());
+    while first_len + second_len > available {
+        if first_len > second_len {
+            first_len -= 1;
         } else {
-            two -= 1;
+            second_len -= 1;
         }
     }
-    let (first, second) = (identifier::clip(first, one), identifier::clip(second, two));
+    let (first, second) = (identifier::clip(first, first_len), identifier::clip(second, second_len));
     if second.is_empty() {
         format!("{first}_{label}")
     } else {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_cut_as_the_server_cuts_them() {
+    fn truncates_names_like_postgres() {
         assert_eq!(object_name("t", "a", "check"), "t_a_check");
         assert_eq!(object_name("t", "", "pkey"), "t_pkey");
         let long = object_name(&"t".repeat(60), &"c".repeat(40), "key");

@@ -1,24 +1,24 @@
 //! Applies renames to the catalog. Every reference to the old name must be updated, or later statements would be
 //! analyzed against stale dependencies.
 
-use super::links::Link;
+use super::references::Link;
 use super::{Catalog, Table};
-use crate::model::{Constraint, ConstraintKind, Expr, Name, renamed};
+use crate::model::{Constraint, ConstraintKind, Expr, Name, rename_identifier};
 
 impl Catalog {
     pub(super) fn rename_table(&mut self, from: &Name, to: &Name) {
-        for link in [Link::Child, Link::Key, Link::Reader] {
-            let others: Vec<Name> = self.links.to(link, from).cloned().collect();
+        for link in [Link::Child, Link::ForeignKey, Link::View] {
+            let others: Vec<Name> = self.links.referrers(link, from).cloned().collect();
             for other in others {
-                self.change(&other, |table| point_at(table, from, to));
+                self.update_table(&other, |table| retarget_references(table, from, to));
             }
         }
-        let indexes: Vec<Name> = self.links.to(Link::Index, from).cloned().collect();
+        let indexes: Vec<Name> = self.links.referrers(Link::Index, from).cloned().collect();
         for name in indexes {
             if let Some(mut index) = self.take_index(&name) {
                 index.table = to.clone();
                 // An index is always in its table's schema.
-                self.put_index(to.beside(name.name), index);
+                self.put_index(to.in_same_schema(name.name), index);
             }
         }
         for sequence in self.sequences.values_mut() {
@@ -33,7 +33,7 @@ impl Catalog {
             self.published.insert(to.clone(), publication);
         }
         if let Some(mut table) = self.take_table(from) {
-            point_at(&mut table, from, to);
+            retarget_references(&mut table, from, to);
             self.put_table(to.clone(), table);
         }
     }
@@ -42,35 +42,35 @@ impl Catalog {
         let mut tree = self.descendants(table);
         tree.push(table.clone());
         for name in tree {
-            self.change(&name, |known| {
-                for column in &mut known.columns {
+            self.update_table(&name, |entry| {
+                for column in &mut entry.columns {
                     if column.name == from {
                         to.clone_into(&mut column.name);
                     }
                     for constraint in &mut column.constraints {
-                        in_constraint(constraint, from, to);
+                        rename_in_constraint(constraint, from, to);
                     }
                 }
-                for constraint in &mut known.constraints {
-                    in_constraint(constraint, from, to);
+                for constraint in &mut entry.constraints {
+                    rename_in_constraint(constraint, from, to);
                 }
             });
-            let indexes: Vec<Name> = self.links.to(Link::Index, &name).cloned().collect();
+            let indexes: Vec<Name> = self.links.referrers(Link::Index, &name).cloned().collect();
             for index in indexes {
                 let Some(index) = self.indexes.get_mut(&index) else {
                     continue;
                 };
-                in_names(index.keys.iter_mut().flatten(), from, to);
+                rename_in_names(index.keys.iter_mut().flatten(), from, to);
                 for expr in index.expressions.iter_mut().chain(&mut index.predicate) {
-                    in_expr(expr, from, to);
+                    rename_in_expr(expr, from, to);
                 }
-                index.definition = renamed(&index.definition, from, to);
+                index.definition = rename_identifier(&index.definition, from, to);
             }
         }
-        let others: Vec<Name> = self.links.to(Link::Key, table).cloned().collect();
+        let others: Vec<Name> = self.links.referrers(Link::ForeignKey, table).cloned().collect();
         for other in others {
-            self.change(&other, |known| {
-                for constraint in &mut known.constraints {
+            self.update_table(&other, |entry| {
+                for constraint in &mut entry.constraints {
                     if let ConstraintKind::ForeignKey {
                         parent,
                         parent_columns,
@@ -79,15 +79,15 @@ impl Catalog {
                         && parent == table
                         && parent_columns.iter().any(|column| column == from)
                     {
-                        in_names(parent_columns.iter_mut(), from, to);
-                        let (own, behind) = constraint.body.split_at(
+                        rename_in_names(parent_columns.iter_mut(), from, to);
+                        let (head, tail) = constraint.body.split_at(
                             constraint
                                 .body
                                 .to_ascii_lowercase()
                                 .find("references")
                                 .unwrap_or(0),
                         );
-                        constraint.body = format!("{own}{}", renamed(behind, from, to));
+                        constraint.body = format!("{head}{}", rename_identifier(tail, from, to));
                     }
                 }
             });
@@ -96,19 +96,19 @@ impl Catalog {
 
     /// Renames a constraint and its index, which share a name.
     pub(super) fn rename_constraint(&mut self, table: &Name, from: &str, to: &str) {
-        self.change(table, |known| {
-            let columns = known
+        self.update_table(table, |entry| {
+            let columns = entry
                 .columns
                 .iter_mut()
                 .flat_map(|column| &mut column.constraints);
-            for constraint in columns.chain(&mut known.constraints) {
+            for constraint in columns.chain(&mut entry.constraints) {
                 if constraint.name.as_deref() == Some(from) {
                     constraint.name = Some(to.to_owned());
                 }
             }
         });
-        if let Some(index) = self.take_index(&table.beside(from)) {
-            self.put_index(table.beside(to), index);
+        if let Some(index) = self.take_index(&table.in_same_schema(from)) {
+            self.put_index(table.in_same_schema(to), index);
         }
     }
 
@@ -118,11 +118,11 @@ impl Catalog {
 
     /// Renames a type or domain, and updates all columns and domains that use it.
     pub(super) fn rename_type(&mut self, from: &Name, to: &Name) {
-        if let Some(known) = self.types.remove(from) {
-            self.types.insert(to.clone(), known);
+        if let Some(entry) = self.types.remove(from) {
+            self.types.insert(to.clone(), entry);
         }
-        if let Some(known) = self.domains.remove(from) {
-            self.domains.insert(to.clone(), known);
+        if let Some(entry) = self.domains.remove(from) {
+            self.domains.insert(to.clone(), entry);
         }
         let (old, new) = (from.folded(), to.folded());
         let columns = self.tables.values_mut().flat_map(|table| &mut table.columns);
@@ -136,7 +136,7 @@ impl Catalog {
     }
 }
 
-fn point_at(table: &mut Table, from: &Name, to: &Name) {
+fn retarget_references(table: &mut Table, from: &Name, to: &Name) {
     for name in table.parents.iter_mut().chain(&mut table.reads) {
         if name == from {
             name.clone_from(to);
@@ -155,43 +155,43 @@ fn point_at(table: &mut Table, from: &Name, to: &Name) {
         {
             parent.clone_from(to);
             if let Some(at) = constraint.body.to_ascii_lowercase().find("references") {
-                let behind = at + "references".len();
-                let rest = constraint.body[behind..].trim_start();
+                let keyword_end = at + "references".len();
+                let rest = constraint.body[keyword_end..].trim_start();
                 let end = rest
                     .find(|c: char| c.is_whitespace() || c == '(')
                     .unwrap_or(rest.len());
-                constraint.body = format!("{} {to}{}", &constraint.body[..behind], &rest[end..]);
+                constraint.body = format!("{} {to}{}", &constraint.body[..keyword_end], &rest[end..]);
             }
         }
     }
 }
 
-fn in_constraint(constraint: &mut Constraint, from: &str, to: &str) {
+fn rename_in_constraint(constraint: &mut Constraint, from: &str, to: &str) {
     let before = constraint
         .body
         .to_ascii_lowercase()
         .find("references")
         .unwrap_or(constraint.body.len());
-    let (own, behind) = constraint.body.split_at(before);
-    constraint.body = format!("{}{behind}", renamed(own, from, to));
+    let (head, tail) = constraint.body.split_at(before);
+    constraint.body = format!("{}{tail}", rename_identifier(head, from, to));
     match &mut constraint.kind {
-        ConstraintKind::NotNull { column } => in_names([column].into_iter(), from, to),
-        ConstraintKind::Check(expr) => in_expr(expr, from, to),
+        ConstraintKind::NotNull { column } => rename_in_names([column].into_iter(), from, to),
+        ConstraintKind::Check(expr) => rename_in_expr(expr, from, to),
         ConstraintKind::Unique { columns, .. }
         | ConstraintKind::PrimaryKey { columns, .. }
         | ConstraintKind::Exclude { columns }
-        | ConstraintKind::ForeignKey { columns, .. } => in_names(columns.iter_mut(), from, to),
+        | ConstraintKind::ForeignKey { columns, .. } => rename_in_names(columns.iter_mut(), from, to),
     }
 }
 
-fn in_expr(expr: &mut Expr, from: &str, to: &str) {
+fn rename_in_expr(expr: &mut Expr, from: &str, to: &str) {
     if expr.mentions(from) {
-        expr.sql = renamed(&expr.sql, from, to);
-        in_names(expr.names.iter_mut(), from, to);
+        expr.sql = rename_identifier(&expr.sql, from, to);
+        rename_in_names(expr.names.iter_mut(), from, to);
     }
 }
 
-fn in_names<'a>(names: impl Iterator<Item = &'a mut String>, from: &str, to: &str) {
+fn rename_in_names<'a>(names: impl Iterator<Item = &'a mut String>, from: &str, to: &str) {
     for name in names.filter(|name| *name == from) {
         to.clone_into(name);
     }

@@ -1,14 +1,14 @@
 //! Applies statements that create, alter or drop tables, columns and sequences to the catalog.
 
 use super::naming::object_name;
-use super::{Catalog, Index, Kind, Names, Sequence, Table};
+use super::{Catalog, Index, Kind, PendingNames, Sequence, Table};
 use crate::model::{
-    Act, AlteredKind, Column, Constraint, ConstraintKind, DroppedKind, Name, SequenceAct, TableAction,
+    StatementKind, AlteredKind, Column, Constraint, ConstraintKind, DroppedKind, Name, SequenceAction, TableAction,
 };
 
 impl Catalog {
-    pub(super) fn create_table(&mut self, act: &Act) {
-        let Act::CreateTable {
+    pub(super) fn create_table(&mut self, statement: &StatementKind) {
+        let StatementKind::CreateTable {
             table: name,
             if_not_exists,
             columns,
@@ -20,11 +20,11 @@ impl Catalog {
             partition_by,
             from_query,
             ..
-        } = act
+        } = statement
         else {
             return;
         };
-        let name = self.place(name);
+        let name = self.qualify_new(name);
         if *if_not_exists && self.tables.contains_key(&name) {
             return;
         }
@@ -61,19 +61,19 @@ impl Catalog {
 
     fn add_column(&mut self, table: &Name, column: &Column) {
         // Add the column first, because the generated names of its constraints depend on it.
-        self.change(table, |known| {
-            known.columns.retain(|other| other.name != column.name);
-            known.columns.push(column.clone());
+        self.update_table(table, |entry| {
+            entry.columns.retain(|other| other.name != column.name);
+            entry.columns.push(column.clone());
         });
         for constraint in &column.constraints {
             self.add_constraint(table, constraint);
         }
         if column.ty.is_serial() || column.generated == Some(crate::model::Generated::Identity) {
-            let sequence = table.beside(object_name(&table.name, &column.name, "seq"));
+            let sequence = table.in_same_schema(object_name(&table.name, &column.name, "seq"));
             self.sequences.insert(
                 sequence,
                 Sequence {
-                    made: self.file,
+                    created_in: self.file,
                     owned_by: Some(table.clone()),
                 },
             );
@@ -82,7 +82,7 @@ impl Catalog {
 
     fn add_constraint(&mut self, table: &Name, constraint: &Constraint) {
         let mut constraint = constraint.clone();
-        let name = self.constraint_name(table, &constraint, &Names::default());
+        let name = self.constraint_name(table, &constraint, &PendingNames::default());
         constraint.name = Some(name.clone());
         if let ConstraintKind::ForeignKey { parent, .. } = &mut constraint.kind {
             *parent = self.resolve(parent);
@@ -91,7 +91,7 @@ impl Catalog {
             ConstraintKind::Unique { columns, index } | ConstraintKind::PrimaryKey { columns, index } => {
                 if let Some(old) = index
                     .as_ref()
-                    .and_then(|old| self.take_index(&table.beside(old.clone())))
+                    .and_then(|old| self.take_index(&table.in_same_schema(old.clone())))
                 {
                     columns.extend(old.keys.iter().flatten().cloned());
                 }
@@ -104,11 +104,11 @@ impl Catalog {
                     predicate: None,
                     definition: String::new(),
                 };
-                self.put_index(table.beside(name), index);
+                self.put_index(table.in_same_schema(name), index);
             }
             _ => {}
         }
-        self.change(table, |known| known.constraints.push(constraint));
+        self.update_table(table, |entry| entry.constraints.push(constraint));
     }
 
     pub(super) fn alter_table(&mut self, kind: AlteredKind, table: &mut Name, action: &TableAction) {
@@ -117,8 +117,8 @@ impl Catalog {
                 column,
                 if_not_exists,
             } => {
-                let there = *if_not_exists && self.column(table, &column.name).is_some();
-                if there || !self.tables.contains_key(table) {
+                let exists = *if_not_exists && self.column(table, &column.name).is_some();
+                if exists || !self.tables.contains_key(table) {
                     return;
                 }
                 self.add_column(table, column);
@@ -126,33 +126,33 @@ impl Catalog {
             TableAction::AddConstraint(constraint) => self.add_constraint(table, constraint),
             TableAction::AttachPartition { child, bound, .. } => {
                 let child = self.resolve(child);
-                self.change(&child, |known| {
-                    known.parents.push(table.clone());
-                    known.bound = Some(bound.clone());
+                self.update_table(&child, |entry| {
+                    entry.parents.push(table.clone());
+                    entry.bound = Some(bound.clone());
                 });
             }
             TableAction::DetachPartition { child, .. } => {
                 let child = self.resolve(child);
-                self.change(&child, |known| {
-                    known.parents.retain(|parent| parent != table);
-                    known.bound = None;
+                self.update_table(&child, |entry| {
+                    entry.parents.retain(|parent| parent != table);
+                    entry.bound = None;
                 });
             }
             TableAction::Inherit { parent, add } => {
                 let parent = self.resolve(parent);
-                self.change(table, |known| {
-                    known.parents.retain(|other| *other != parent);
+                self.update_table(table, |entry| {
+                    entry.parents.retain(|other| *other != parent);
                     if *add {
-                        known.parents.push(parent);
+                        entry.parents.push(parent);
                     }
                 });
             }
             TableAction::Rename(to) if self.indexes.contains_key(table) => {
-                let of = self.indexes[table].table.clone();
-                self.rename_constraint(&of, &table.name, to);
+                let indexed_table = self.indexes[table].table.clone();
+                self.rename_constraint(&indexed_table, &table.name, to);
             }
             TableAction::Rename(to) => {
-                let new = table.beside(to.clone());
+                let new = table.in_same_schema(to.clone());
                 self.rename_table(table, &new);
                 *table = new;
             }
@@ -169,12 +169,12 @@ impl Catalog {
     }
 
     fn alter_columns(&mut self, table: &Name, action: &TableAction) {
-        self.change(table, |known| match action {
+        self.update_table(table, |entry| match action {
             TableAction::DropColumn { column, .. } => {
-                known.columns.retain(|other| other.name != *column);
-                known.constraints.retain(|constraint| !constraint.is_of(column));
+                entry.columns.retain(|other| other.name != *column);
+                entry.constraints.retain(|constraint| !constraint.uses_column(column));
             }
-            TableAction::SetNotNull(column) => known.constraints.push(Constraint {
+            TableAction::SetNotNull(column) => entry.constraints.push(Constraint {
                 name: Some(object_name(&table.name, column, "not_null")),
                 kind: ConstraintKind::NotNull {
                     column: column.clone(),
@@ -185,28 +185,28 @@ impl Catalog {
             }),
             TableAction::DropNotNull(column) => {
                 let not_null = |constraint: &Constraint| matches!(&constraint.kind, ConstraintKind::NotNull { column: named } if named == column);
-                known.constraints.retain(|constraint| !not_null(constraint));
-                for other in known.columns.iter_mut().filter(|other| other.name == *column) {
+                entry.constraints.retain(|constraint| !not_null(constraint));
+                for other in entry.columns.iter_mut().filter(|other| other.name == *column) {
                     other.constraints.retain(|constraint| !not_null(constraint));
                 }
             }
             TableAction::SetType { column, ty, .. } => {
-                for other in known.columns.iter_mut().filter(|other| other.name == *column) {
+                for other in entry.columns.iter_mut().filter(|other| other.name == *column) {
                     other.ty = ty.clone();
                 }
             }
             TableAction::ValidateConstraint(name) => {
-                for constraint in &mut known.constraints {
+                for constraint in &mut entry.constraints {
                     if constraint.name.as_deref() == Some(name) {
                         constraint.not_valid = false;
                     }
                 }
             }
             TableAction::DropConstraint { name, .. } => {
-                known
+                entry
                     .constraints
                     .retain(|constraint| constraint.name.as_deref() != Some(name));
-                for column in &mut known.columns {
+                for column in &mut entry.columns {
                     column
                         .constraints
                         .retain(|constraint| constraint.name.as_deref() != Some(name));
@@ -224,44 +224,44 @@ impl Catalog {
                             .chain(&index.predicate)
                             .any(|expr| expr.mentions(column))
                 };
-                let gone: Vec<Name> = self
+                let dropped_indexes: Vec<Name> = self
                     .indexes_of(table)
                     .filter(|(_, index)| uses(index))
                     .map(|(name, _)| name.clone())
                     .collect();
-                for index in gone {
+                for index in dropped_indexes {
                     self.take_index(&index);
                 }
             }
             TableAction::DropConstraint { name, .. } => {
-                self.take_index(&table.beside(name.clone()));
+                self.take_index(&table.in_same_schema(name.clone()));
             }
             _ => {}
         }
     }
 
-    pub(super) fn alter_sequence(&mut self, sequence: &Name, what: &SequenceAct) {
+    pub(super) fn alter_sequence(&mut self, sequence: &Name, action: &SequenceAction) {
         let sequence = self.resolve(sequence);
-        let owner = match what {
-            SequenceAct::OwnedBy(Some(table)) => Some(self.resolve(table)),
+        let owner = match action {
+            SequenceAction::OwnedBy(Some(table)) => Some(self.resolve(table)),
             _ => None,
         };
-        match what {
-            SequenceAct::OwnedBy(_) => {
-                if let Some(known) = self.sequences.get_mut(&sequence) {
-                    known.owned_by = owner;
+        match action {
+            SequenceAction::OwnedBy(_) => {
+                if let Some(entry) = self.sequences.get_mut(&sequence) {
+                    entry.owned_by = owner;
                 }
             }
-            SequenceAct::Rename(to) => {
-                if let Some(known) = self.sequences.remove(&sequence) {
-                    self.sequences.insert(sequence.beside(to.clone()), known);
+            SequenceAction::Rename(to) => {
+                if let Some(entry) = self.sequences.remove(&sequence) {
+                    self.sequences.insert(sequence.in_same_schema(to.clone()), entry);
                 }
             }
             _ => {}
         }
     }
 
-    pub(super) fn forget(&mut self, kind: DroppedKind, name: &Name) {
+    pub(super) fn drop_object(&mut self, kind: DroppedKind, name: &Name) {
         match kind {
             DroppedKind::Index => {
                 self.take_index(name);
@@ -285,12 +285,12 @@ impl Catalog {
                 // CASCADE drops the dependent views. Without CASCADE, a successful drop implies that there are none.
                 let views: Vec<Name> = self.views_of(name).cloned().collect();
                 for view in views {
-                    self.forget(DroppedKind::View, &view);
+                    self.drop_object(DroppedKind::View, &view);
                 }
                 let referring: Vec<Name> = self.referencing(name).map(|(other, _)| other.clone()).collect();
                 for other in referring {
-                    self.change(&other, |known| {
-                        known.constraints.retain(|constraint| {
+                    self.update_table(&other, |entry| {
+                        entry.constraints.retain(|constraint| {
                             !matches!(&constraint.kind, ConstraintKind::ForeignKey { parent, .. } if parent == name)
                         });
                     });
@@ -306,13 +306,13 @@ impl Catalog {
                     .retain(|trigger| trigger.table != *name && !children.contains(&trigger.table));
             }
             DroppedKind::Schema => {
-                let inside: Vec<Name> = self.in_schema(&name.name).cloned().collect();
-                for table in inside {
-                    self.forget(DroppedKind::Table, &table);
+                let members: Vec<Name> = self.in_schema(&name.name).cloned().collect();
+                for table in members {
+                    self.drop_object(DroppedKind::Table, &table);
                 }
-                let there = Name::new(Some(name.name.clone()), "").schema;
-                self.types.retain(|ty, _| ty.schema != there);
-                self.domains.retain(|domain, _| domain.schema != there);
+                let schema = Name::new(Some(name.name.clone()), "").schema;
+                self.types.retain(|ty, _| ty.schema != schema);
+                self.domains.retain(|domain, _| domain.schema != schema);
             }
             _ => {}
         }

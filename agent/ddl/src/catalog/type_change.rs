@@ -4,7 +4,7 @@ use super::{Catalog, Domain};
 use crate::model::TypeName;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum TypeChangeCost {
     /// Only the system catalog changes. If `same_operators` is true, indexes on the column are not rebuilt.
     Free {
         same_operators: bool,
@@ -32,9 +32,9 @@ impl Domains for Catalog {
 
 /// Returns the cost of changing a column from `old` (if known) to `new` without a USING clause.
 #[must_use]
-pub fn type_change(domains: &impl Domains, old: Option<&TypeName>, new: &TypeName) -> Change {
+pub fn type_change(domains: &impl Domains, old: Option<&TypeName>, new: &TypeName) -> TypeChangeCost {
     let Some(old) = old else {
-        return unknown(new);
+        return cost_from_unknown_type(new);
     };
     // A domain is stored like its base type, so only its constraints need to be checked.
     if let Some(domain) = domains.domain(new) {
@@ -42,7 +42,7 @@ pub fn type_change(domains: &impl Domains, old: Option<&TypeName>, new: &TypeNam
             return if old.base == new.base {
                 FREE
             } else {
-                Change::Rewrite
+                TypeChangeCost::Rewrite
             };
         }
         return type_change(domains, Some(old), &domain.base);
@@ -54,22 +54,22 @@ pub fn type_change(domains: &impl Domains, old: Option<&TypeName>, new: &TypeNam
         // The server coerces an array element by element, even if the elements are binary-coercible.
         let free =
             old.array == new.array && old.base == new.base && (old.mods == new.mods || new.mods.is_empty());
-        return if free { FREE } else { Change::Rewrite };
+        return if free { FREE } else { TypeChangeCost::Rewrite };
     }
-    scalar(old, new)
+    scalar_cost(old, new)
 }
 
-const FREE: Change = Change::Free { same_operators: true };
-const FREE_OTHER_OPERATORS: Change = Change::Free {
+const FREE: TypeChangeCost = TypeChangeCost::Free { same_operators: true };
+const FREE_OTHER_OPERATORS: TypeChangeCost = TypeChangeCost::Free {
     same_operators: false,
 };
 
-fn same(old: &TypeName, new: &TypeName) -> bool {
+fn same_type(old: &TypeName, new: &TypeName) -> bool {
     old.base == new.base && old.mods == new.mods
 }
 
-fn scalar(old: &TypeName, new: &TypeName) -> Change {
-    if same(old, new) {
+fn scalar_cost(old: &TypeName, new: &TypeName) -> TypeChangeCost {
+    if same_type(old, new) {
         return FREE;
     }
     let longer = match (old.mods.first(), new.mods.first()) {
@@ -87,7 +87,7 @@ fn scalar(old: &TypeName, new: &TypeName) -> Change {
             {
                 FREE
             }
-            _ => Change::Rewrite,
+            _ => TypeChangeCost::Rewrite,
         },
         ("timestamp", "timestamp") | ("timestamptz", "timestamptz") | ("time", "time") | ("timetz", "timetz")
         | ("interval", "interval")
@@ -96,7 +96,7 @@ fn scalar(old: &TypeName, new: &TypeName) -> Change {
         {
             FREE
         }
-        ("timestamp", "timestamptz") | ("timestamptz", "timestamp") if new.mods.is_empty() => Change::FreeInUtc,
+        ("timestamp", "timestamptz") | ("timestamptz", "timestamp") if new.mods.is_empty() => TypeChangeCost::FreeInUtc,
         ("citext" | "xml", "text") | ("text" | "varchar", "citext") | ("citext", "varchar") if longer => {
             FREE_OTHER_OPERATORS
         }
@@ -106,38 +106,38 @@ fn scalar(old: &TypeName, new: &TypeName) -> Change {
             FREE_OTHER_OPERATORS
         }
         ("bit", "varbit") if longer => FREE_OTHER_OPERATORS,
-        _ => Change::Rewrite,
+        _ => TypeChangeCost::Rewrite,
     }
 }
 
-fn unknown(new: &TypeName) -> Change {
+fn cost_from_unknown_type(new: &TypeName) -> TypeChangeCost {
     if new.array {
-        return Change::UnknownLikelyRewrite;
+        return TypeChangeCost::UnknownLikelyRewrite;
     }
     match (new.base.as_str(), new.mods.as_slice()) {
-        ("text" | "varchar" | "numeric" | "varbit" | "citext" | "inet", []) => Change::UnknownOftenFree,
-        _ => Change::UnknownLikelyRewrite,
+        ("text" | "varchar" | "numeric" | "varbit" | "citext" | "inet", []) => TypeChangeCost::UnknownOftenFree,
+        _ => TypeChangeCost::UnknownLikelyRewrite,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Act;
-    use crate::read;
+    use crate::model::StatementKind;
+    use crate::parse;
 
     /// Parses a type name.
     fn ty(written: &str) -> TypeName {
-        let script = read::script(&format!("CREATE TABLE t (c {written})"));
-        match &script.statements[0].act {
-            Act::CreateTable { columns, .. } => columns[0].ty.clone(),
+        let script = parse::script(&format!("CREATE TABLE t (c {written})"));
+        match &script.statements[0].kind {
+            StatementKind::CreateTable { columns, .. } => columns[0].ty.clone(),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn the_matrix() {
-        use Change::{FreeInUtc, Rewrite};
+    fn classifies_type_change_costs() {
+        use TypeChangeCost::{FreeInUtc, Rewrite};
         for (old, new, expected) in [
             ("varchar(10)", "varchar(20)", FREE),
             ("varchar(10)", "character varying", FREE),

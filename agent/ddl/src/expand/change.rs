@@ -1,7 +1,7 @@
 //! Parses the requested change from a script of ordinary ALTER TABLE statements.
 
-use crate::model::{Act, AlteredKind, Name, Statement, TableAction, TablePart, identifier};
-use crate::read::script;
+use crate::model::{StatementKind, AlteredKind, Name, Statement, TableAction, TablePart, identifier};
+use crate::parse::script;
 use std::collections::BTreeMap;
 
 /// A schema change that can be made with two concurrent versions.
@@ -38,7 +38,7 @@ impl TableChange {
 }
 
 /// Introduces the reverse conversion in a comment: `-- pgctl:down amount = amount / 100`.
-const DOWN: &str = "pgctl:down";
+const DOWN_DIRECTIVE: &str = "pgctl:down";
 
 /// Parses scripts, given as pairs of path and text.
 ///
@@ -46,59 +46,59 @@ const DOWN: &str = "pgctl:down";
 /// Returns one message for each unsupported statement, with its file and line, and for each incomplete column change.
 pub fn changes(files: &[(String, String)]) -> Result<Change, Vec<String>> {
     let mut change = Change::default();
-    let mut refusals = Vec::new();
+    let mut errors = Vec::new();
     for (path, text) in files {
         let read = script(text);
         for (statement, comments) in read.statements.iter().zip(&read.comments) {
-            if let Err(why) = take(&mut change, statement, comments) {
-                refusals.push(format!("{path}:{}: {why}", statement.line));
+            if let Err(why) = add_statement(&mut change, statement, comments) {
+                errors.push(format!("{path}:{}: {why}", statement.line));
             }
         }
     }
-    for (table, wanted) in &change.tables {
-        for (column, wanted) in &wanted.columns {
-            if wanted.ty.is_none() && (wanted.not_null.is_some() || wanted.default.is_some()) {
-                refusals.push(format!(
+    for (table, requested) in &change.tables {
+        for (column, requested) in &requested.columns {
+            if requested.ty.is_none() && (requested.not_null.is_some() || requested.default.is_some()) {
+                errors.push(format!(
                     "{table}.{column}: changing the default or NOT NULL requires a TYPE clause; add ALTER COLUMN {column} TYPE \
                      ... (the current type is allowed), or use `pgctl ddl apply`"
                 ));
             }
-            if wanted.ty.is_none() && wanted.down.is_some() {
-                refusals.push(format!(
-                    "{table}.{column}: {DOWN} requires ALTER COLUMN {column} TYPE"
+            if requested.ty.is_none() && requested.down.is_some() {
+                errors.push(format!(
+                    "{table}.{column}: {DOWN_DIRECTIVE} requires ALTER COLUMN {column} TYPE"
                 ));
             }
         }
     }
-    if refusals.is_empty() && change.tables.is_empty() {
-        refusals.push("the script contains no ALTER TABLE statement".to_owned());
+    if errors.is_empty() && change.tables.is_empty() {
+        errors.push("the script contains no ALTER TABLE statement".to_owned());
     }
-    if refusals.is_empty() {
+    if errors.is_empty() {
         Ok(change)
     } else {
-        Err(refusals)
+        Err(errors)
     }
 }
 
-fn take(change: &mut Change, statement: &Statement, comments: &[(usize, String)]) -> Result<(), String> {
-    match &statement.act {
-        Act::Unread { line, reason } => Err(format!("could not parse the statement (line {line}): {reason}")),
+fn add_statement(change: &mut Change, statement: &Statement, comments: &[(usize, String)]) -> Result<(), String> {
+    match &statement.kind {
+        StatementKind::Unparsed { line, reason } => Err(format!("could not parse the statement (line {line}): {reason}")),
         // Ignore the script's transaction control. The rollout defines its own transactions.
-        Act::Begin | Act::Commit => Ok(()),
-        Act::AlterTable {
+        StatementKind::Begin | StatementKind::Commit => Ok(()),
+        StatementKind::AlterTable {
             kind: AlteredKind::Table,
             table,
             parts,
             only: false,
             ..
         } => {
-            let wanted = change.tables.entry(table.clone()).or_default();
+            let requested = change.tables.entry(table.clone()).or_default();
             for part in parts {
-                take_part(wanted, part)?;
+                add_subcommand(requested, part)?;
             }
             for (_, comment) in comments {
-                if let Some(rest) = comment.trim().strip_prefix(DOWN) {
-                    take_down(wanted, rest)?;
+                if let Some(rest) = comment.trim().strip_prefix(DOWN_DIRECTIVE) {
+                    add_down_directive(requested, rest)?;
                 }
             }
             Ok(())
@@ -111,7 +111,7 @@ fn take(change: &mut Change, statement: &Statement, comments: &[(usize, String)]
     }
 }
 
-fn take_part(wanted: &mut TableChange, part: &TablePart) -> Result<(), String> {
+fn add_subcommand(requested: &mut TableChange, part: &TablePart) -> Result<(), String> {
     match &part.action {
         TableAction::SetType {
             column,
@@ -122,26 +122,26 @@ fn take_part(wanted: &mut TableChange, part: &TablePart) -> Result<(), String> {
             let collation = collation
                 .as_ref()
                 .map_or_else(String::new, |name| format!(" COLLATE {name}"));
-            let entry = wanted.column(column);
+            let entry = requested.column(column);
             entry.ty = Some(format!("{}{collation}", ty.without_serial()));
             entry.up = using
                 .as_ref()
                 .map(|expr| expr.sql.trim().to_owned())
                 .filter(|sql| sql.trim_matches(['(', ')', '"', ' ']) != column);
         }
-        TableAction::RenameColumn { from, to } => wanted.column(from).rename = Some(to.clone()),
-        TableAction::SetNotNull(column) => wanted.column(column).not_null = Some(true),
-        TableAction::DropNotNull(column) => wanted.column(column).not_null = Some(false),
-        TableAction::DropDefault(column) => wanted.column(column).default = Some(None),
+        TableAction::RenameColumn { from, to } => requested.column(from).rename = Some(to.clone()),
+        TableAction::SetNotNull(column) => requested.column(column).not_null = Some(true),
+        TableAction::DropNotNull(column) => requested.column(column).not_null = Some(false),
+        TableAction::DropDefault(column) => requested.column(column).default = Some(None),
         TableAction::SetDefault(column) => {
             let lower = part.sql.to_ascii_lowercase();
             let at = lower
                 .rfind("set default ")
                 .ok_or("could not parse the default expression; simplify the SET DEFAULT clause")?;
             let value = part.sql[at + "set default ".len()..].trim().to_owned();
-            wanted.column(column).default = Some(Some(value));
+            requested.column(column).default = Some(Some(value));
         }
-        TableAction::Rename(to) => wanted.rename = Some(to.clone()),
+        TableAction::Rename(to) => requested.rename = Some(to.clone()),
         _ => {
             return Err(format!(
                 "{} is not a type change or a rename; run it with `pgctl ddl apply`",
@@ -152,18 +152,18 @@ fn take_part(wanted: &mut TableChange, part: &TablePart) -> Result<(), String> {
     Ok(())
 }
 
-fn take_down(wanted: &mut TableChange, rest: &str) -> Result<(), String> {
+fn add_down_directive(requested: &mut TableChange, rest: &str) -> Result<(), String> {
     let (column, value) = rest
         .split_once('=')
-        .ok_or_else(|| format!("invalid directive: expected -- {DOWN} COLUMN = EXPRESSION"))?;
+        .ok_or_else(|| format!("invalid directive: expected -- {DOWN_DIRECTIVE} COLUMN = EXPRESSION"))?;
     let column = identifier::fold(column.trim());
     let value = value.trim().trim_end_matches(';').trim();
     if column.is_empty() || value.is_empty() {
         return Err(format!(
-            "invalid directive: expected -- {DOWN} COLUMN = EXPRESSION"
+            "invalid directive: expected -- {DOWN_DIRECTIVE} COLUMN = EXPRESSION"
         ));
     }
-    wanted.column(&column).down = Some(value.to_owned());
+    requested.column(&column).down = Some(value.to_owned());
     Ok(())
 }
 
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn types_names_defaults_and_the_way_back_are_read() {
+    fn parses_types_renames_defaults_and_down_directives() {
         let change = read(
             "-- pgctl:down amount = round(amount * 100)\n\
              ALTER TABLE orders ALTER COLUMN amount TYPE numeric(12,2) USING amount / 100.0, ALTER COLUMN amount SET DEFAULT 0.00,\n\
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_change_of_a_type_or_a_name_is_refused_with_its_line() {
+    fn rejects_unsupported_statements_with_line_number() {
         let refused = |text: &str| read(text).expect_err("refused").join("; ");
         assert!(refused("\nCREATE TABLE t (a int);").starts_with("c.sql:2: "));
         assert!(refused("ALTER TABLE t DROP COLUMN a").contains("DROP COLUMN a"));

@@ -1,9 +1,9 @@
 //! Generates the contraction steps, which check that one version is unused and then remove it.
 
 use super::facts::{Facts, State, TableFacts, Version};
-use super::open::{alone, removed};
-use super::partitions::{as_it_is, of_its_own};
-use super::usage::{gate, watch};
+use super::create_version::{exclusive_locks, drop_shadow_columns};
+use super::partitions::{with_current_partitions, local_dependents};
+use super::usage::{recent_write_check, watch};
 use super::{Expansion, Shadow, Table, functions, literal, transaction};
 use crate::model::quote;
 use crate::plan::Step;
@@ -36,17 +36,17 @@ pub fn contract(
     version: &Version,
     facts: &Facts,
     versions: &[Version],
-    how: Contraction,
+    options: Contraction,
 ) -> Result<Vec<Step>, Vec<String>> {
     let expansion = &version.expansion;
     let name = &version.version;
-    let fits = match how.keep {
+    let state_allows = match options.keep {
         Keep::New => matches!(version.state, State::Open | State::Contracting),
         Keep::Old => matches!(version.state, State::Expanding | State::Open),
         Keep::Tables => version.state == State::Contracted,
     };
-    if !fits {
-        let next = match version.state {
+    if !state_allows {
+        let hint = match version.state {
             State::Expanding => "finish its rollout first, or remove it with `pgctl ddl contract --back`",
             State::Open => "contract it first",
             State::Contracting => {
@@ -55,52 +55,52 @@ pub fn contract(
             State::Contracted => "only its views remain; remove them with `pgctl ddl contract --drop-views`",
         };
         return Err(vec![format!(
-            "version {name} is {}: {next}",
+            "version {name} is {}: {hint}",
             version.state.name()
         )]);
     }
-    let mut refusals = Vec::new();
-    let mut left = Vec::new();
+    let mut errors = Vec::new();
+    let mut remaining = Vec::new();
     for table in &expansion.tables {
-        let there = facts
+        let current = facts
             .tables
             .iter()
             .find(|facts| facts.schema == table.schema && facts.name == table.name);
-        match (how.keep, there) {
-            (Keep::New, Some(there)) if is_as_it_was(table, there) => {
-                let former = since(table, there, version, versions, &mut refusals);
+        match (options.keep, current) {
+            (Keep::New, Some(current)) if has_expected_columns(table, current) => {
+                let old_views = check_new_dependents(table, current, version, versions, &mut errors);
                 for partition in facts.partitions_of(&table.schema, &table.name) {
-                    let goes = |name: &str| table.shadows().any(|(column, _)| column.name == name);
-                    for (what, column) in of_its_own(partition, there, goes) {
-                        refusals.push(lost(&partition.sql(), &what, &column));
+                    let is_replaced = |name: &str| table.shadows().any(|(column, _)| column.name == name);
+                    for (what, column) in local_dependents(partition, current, is_replaced) {
+                        errors.push(dependent_object_error(&partition.sql(), &what, &column));
                     }
                 }
-                if how.unused_for_s.is_some() {
-                    refusals.extend(names_that_break(table, there));
+                if options.unused_for_s.is_some() {
+                    errors.extend(broken_trigger_errors(table, current));
                 }
-                left.push((still_there(&as_it_is(table, facts), there), former));
+                remaining.push((without_dropped_objects(&with_current_partitions(table, facts), current), old_views));
             }
             // An interrupted attempt has already contracted this table.
             (Keep::New, _) if version.state == State::Contracting => {}
-            (Keep::New, _) => refusals.push(format!(
+            (Keep::New, _) => errors.push(format!(
                 "{}: the table has changed since the version was opened; check its definition",
                 table.sql()
             )),
-            (Keep::Old, Some(_)) | (Keep::Tables, _) => left.push((as_it_is(table, facts), Vec::new())),
+            (Keep::Old, Some(_)) | (Keep::Tables, _) => remaining.push((with_current_partitions(table, facts), Vec::new())),
             (Keep::Old, None) => {}
         }
     }
-    if !refusals.is_empty() {
-        return Err(refusals);
+    if !errors.is_empty() {
+        return Err(errors);
     }
     let mut steps = Vec::new();
-    if let Some(seconds) = how.unused_for_s {
-        steps.extend(watch(expansion, &left, how.keep, seconds, version.state));
+    if let Some(seconds) = options.unused_for_s {
+        steps.extend(watch(expansion, &remaining, options.keep, seconds, version.state));
     }
-    for (table, former) in &left {
-        steps.push(match how.keep {
-            Keep::New => keep_new(expansion, table, former, how.unused_for_s),
-            Keep::Old => keep_old(expansion, table, version.state, how.unused_for_s),
+    for (table, old_views) in &remaining {
+        steps.push(match options.keep {
+            Keep::New => keep_new(expansion, table, old_views, options.unused_for_s),
+            Keep::Old => keep_old(expansion, table, version.state, options.unused_for_s),
             Keep::Tables => {
                 let view = expansion.view(table);
                 let lock = vec![(view.clone(), "AccessExclusiveLock".to_owned())];
@@ -109,32 +109,32 @@ pub fn contract(
         });
     }
     let version = literal(&expansion.version);
-    let mut end = machinery(expansion);
-    end.push(match how.keep {
+    let mut cleanup = drop_helper_objects(expansion);
+    cleanup.push(match options.keep {
         Keep::New => format!(
             "UPDATE pgctl.versions SET state = 'contracted', changed = pg_catalog.clock_timestamp() WHERE version = {version}"
         ),
         Keep::Old | Keep::Tables => format!("DELETE FROM pgctl.versions WHERE version = {version}"),
     });
-    if how.keep != Keep::New {
+    if options.keep != Keep::New {
         // No CASCADE: objects that others created in the schema must not be dropped. The server's error names them.
-        end.insert(
-            end.len() - 1,
+        cleanup.insert(
+            cleanup.len() - 1,
             format!("DROP SCHEMA IF EXISTS {}", expansion.schema()),
         );
     }
-    steps.push(transaction(end, Vec::new(), Vec::new()));
+    steps.push(transaction(cleanup, Vec::new(), Vec::new()));
     Ok(steps)
 }
 
 /// Returns the statements that drop the trigger functions and usage markers.
-pub fn machinery(expansion: &Expansion) -> Vec<String> {
+pub fn drop_helper_objects(expansion: &Expansion) -> Vec<String> {
     let mut sql = Vec::new();
     for (number, _) in expansion.tables.iter().enumerate() {
         for which in ["first", "last"] {
             sql.push(format!(
                 "DROP FUNCTION IF EXISTS {}()",
-                functions::name(expansion, number, which)
+                functions::function_name(expansion, number, which)
             ));
         }
     }
@@ -143,12 +143,12 @@ pub fn machinery(expansion: &Expansion) -> Vec<String> {
         expansion.schema()
     ));
     for which in ["old", "new"] {
-        sql.push(format!("DROP SEQUENCE IF EXISTS {}", expansion.marker(which)));
+        sql.push(format!("DROP SEQUENCE IF EXISTS {}", expansion.usage_marker(which)));
     }
     sql
 }
 
-fn is_as_it_was(table: &Table, facts: &TableFacts) -> bool {
+fn has_expected_columns(table: &Table, facts: &TableFacts) -> bool {
     table.columns.iter().all(|column| {
         let shadow = column.shadow.as_ref();
         facts.column(&column.name).is_some()
@@ -158,7 +158,7 @@ fn is_as_it_was(table: &Table, facts: &TableFacts) -> bool {
 
 /// Omits indexes and constraints whose replacements no longer exist, for example because the operator migrated them
 /// manually.
-fn still_there(table: &Table, facts: &TableFacts) -> Table {
+fn without_dropped_objects(table: &Table, facts: &TableFacts) -> Table {
     let mut table = table.clone();
     let indexes = |name: &String| facts.indexes.iter().any(|index| index.name == *name);
     let constraints = |name: &String| {
@@ -176,25 +176,25 @@ fn still_there(table: &Table, facts: &TableFacts) -> Table {
 
 /// Adds an error for each object that has come to depend on the old columns since the expansion and would be dropped
 /// with them. Returns the dependent views of earlier versions.
-fn since(
+fn check_new_dependents(
     table: &Table,
     facts: &TableFacts,
     version: &Version,
     versions: &[Version],
-    refusals: &mut Vec<String>,
+    errors: &mut Vec<String>,
 ) -> Vec<String> {
-    let mut former = Vec::new();
+    let mut old_views = Vec::new();
     let mut not_valid = Vec::new();
     let mut refuse = |what: String, column: &str| {
-        refusals.push(lost(&table.sql(), &what, column));
+        errors.push(dependent_object_error(&table.sql(), &what, column));
     };
     for (column, shadow) in table.shadows() {
         let number = facts.column(&column.name).map_or(0, |facts| facts.number);
-        let on_it =
+        let uses_column =
             |columns: &Option<Vec<i32>>| columns.as_ref().is_some_and(|columns| columns.contains(&number));
-        for index in facts.indexes.iter().filter(|index| on_it(&index.columns)) {
-            let known = table.indexes.iter().find(|known| known.name == index.name);
-            let twin = known.and_then(|known| facts.indexes.iter().find(|facts| facts.name == known.twin));
+        for index in facts.indexes.iter().filter(|index| uses_column(&index.columns)) {
+            let planned = table.indexes.iter().find(|planned| planned.name == index.name);
+            let twin = planned.and_then(|planned| facts.indexes.iter().find(|facts| facts.name == planned.twin));
             match twin {
                 Some(twin) if twin.valid => {}
                 Some(twin) => not_valid.push(format!(
@@ -206,25 +206,25 @@ fn since(
                 None => refuse(format!("the index {}", index.name), &column.name),
             }
         }
-        for constraint in facts.constraints.iter().filter(|it| on_it(&it.columns)) {
-            let known = table
+        for constraint in facts.constraints.iter().filter(|it| uses_column(&it.columns)) {
+            let planned = table
                 .constraints
                 .iter()
-                .find(|known| known.name == constraint.name);
+                .find(|planned| planned.name == constraint.name);
             let twin =
-                known.and_then(|known| facts.constraints.iter().find(|facts| facts.name == known.twin));
+                planned.and_then(|planned| facts.constraints.iter().find(|facts| facts.name == planned.twin));
             if twin.is_none() {
                 refuse(format!("the constraint {}", constraint.name), &column.name);
             }
         }
-        if let Some(proof) = &shadow.not_null
+        if let Some(check_name) = &shadow.not_null
             && !facts
                 .constraints
                 .iter()
-                .any(|it| it.name == *proof && it.validated)
+                .any(|it| it.name == *check_name && it.validated)
         {
             refuse(
-                format!("{proof}, which is missing or not validated,"),
+                format!("{check_name}, which is missing or not validated,"),
                 &shadow.name,
             );
         }
@@ -239,24 +239,24 @@ fn since(
             );
         }
         for dependent in facts.dependents.iter().filter(|it| it.column == number) {
-            let of_former = |schema: &String| {
+            let is_earlier_version = |schema: &String| {
                 *schema != version.version && versions.iter().any(|version| version.version == *schema)
             };
             match (&dependent.view_schema, &dependent.view) {
-                (Some(schema), Some(view)) if of_former(schema) => {
-                    former.push(format!("{}.{}", quote(schema), quote(view)));
+                (Some(schema), Some(view)) if is_earlier_version(schema) => {
+                    old_views.push(format!("{}.{}", quote(schema), quote(view)));
                 }
-                _ => refuse(dependent.described(), &column.name),
+                _ => refuse(dependent.describe(), &column.name),
             }
         }
     }
-    refusals.extend(not_valid);
-    former.sort();
-    former.dedup();
-    former
+    errors.extend(not_valid);
+    old_views.sort();
+    old_views.dedup();
+    old_views
 }
 
-fn lost(table: &str, what: &str, column: &str) -> String {
+fn dependent_object_error(table: &str, what: &str, column: &str) -> String {
     format!(
         "{table}: {what} depends on column {column} and would be dropped with it; create an equivalent for the new column, then drop the original"
     )
@@ -264,7 +264,7 @@ fn lost(table: &str, what: &str, column: &str) -> String {
 
 /// Returns an error for each trigger whose function appears to use a renamed column. Such a trigger would make every
 /// write fail.
-fn names_that_break(table: &Table, facts: &TableFacts) -> Vec<String> {
+fn broken_trigger_errors(table: &Table, facts: &TableFacts) -> Vec<String> {
     let mut broken = Vec::new();
     for column in table
         .columns
@@ -274,7 +274,7 @@ fn names_that_break(table: &Table, facts: &TableFacts) -> Vec<String> {
         for trigger in facts
             .triggers
             .iter()
-            .filter(|trigger| trigger.names(&column.name))
+            .filter(|trigger| trigger.mentions(&column.name))
         {
             broken.push(format!(
                 "{}: the function of trigger {} seems to use column {}, which is renamed to {}; make it accept both names (for \
@@ -291,11 +291,11 @@ fn names_that_break(table: &Table, facts: &TableFacts) -> Vec<String> {
 
 /// Returns SQL that locks the views and then the table exclusively, in the order in which applications lock them. It
 /// then checks again that the removed version is unused, because no write can intervene under the lock.
-fn locked(
+fn lock_and_check_unused(
     expansion: &Expansion,
     table: &Table,
     views: &[String],
-    goes: &str,
+    removed_version: &str,
     unused_for_s: Option<u64>,
 ) -> Vec<String> {
     let mut names = views.to_vec();
@@ -305,55 +305,55 @@ fn locked(
         names.join(", ")
     )];
     if let Some(seconds) = unused_for_s.filter(|_| table.has_shadows()) {
-        let gate = gate(expansion, goes, seconds);
+        let gate = recent_write_check(expansion, removed_version, seconds);
         sql.push(pg_quote::do_block(&format!("BEGIN {gate} END")));
     }
     sql
 }
 
 /// Lists exclusive locks on the views and the table.
-fn all_alone(table: &Table, views: &[String]) -> Vec<(String, String)> {
+fn exclusive_locks_with_views(table: &Table, views: &[String]) -> Vec<(String, String)> {
     let views = views
         .iter()
         .map(|view| (view.clone(), "AccessExclusiveLock".to_owned()));
-    views.chain(alone(table)).collect()
+    views.chain(exclusive_locks(table)).collect()
 }
 
 fn keep_old(expansion: &Expansion, table: &Table, state: State, unused_for_s: Option<u64>) -> Step {
-    let (first, last) = functions::triggers(expansion);
+    let (first, last) = functions::trigger_names(expansion);
     let name = table.sql();
     let views = if state == State::Open {
         vec![expansion.view(table)]
     } else {
         Vec::new()
     };
-    let mut sql = locked(expansion, table, &views, "new", unused_for_s);
+    let mut sql = lock_and_check_unused(expansion, table, &views, "new", unused_for_s);
     sql.push(format!("DROP VIEW IF EXISTS {}", expansion.view(table)));
     for trigger in [first, last] {
         sql.push(format!("DROP TRIGGER IF EXISTS {trigger} ON {name}"));
     }
     if table.has_shadows() {
-        sql.push(removed(table).replace("DROP COLUMN ", "DROP COLUMN IF EXISTS "));
+        sql.push(drop_shadow_columns(table).replace("DROP COLUMN ", "DROP COLUMN IF EXISTS "));
     }
-    transaction(sql, all_alone(table, &views), Vec::new())
+    transaction(sql, exclusive_locks_with_views(table, &views), Vec::new())
 }
 
-fn keep_new(expansion: &Expansion, table: &Table, former: &[String], unused_for_s: Option<u64>) -> Step {
+fn keep_new(expansion: &Expansion, table: &Table, old_views: &[String], unused_for_s: Option<u64>) -> Step {
     let name = table.sql();
     let mut views = vec![expansion.view(table)];
-    views.extend(former.iter().cloned());
-    let mut sql = locked(expansion, table, &views, "old", unused_for_s);
-    let mut locks = all_alone(table, &views);
-    for view in former {
+    views.extend(old_views.iter().cloned());
+    let mut sql = lock_and_check_unused(expansion, table, &views, "old", unused_for_s);
+    let mut locks = exclusive_locks_with_views(table, &views);
+    for view in old_views {
         sql.push(format!("DROP VIEW {view}"));
     }
     if table.has_shadows() {
-        let (first, last) = functions::triggers(expansion);
+        let (first, last) = functions::trigger_names(expansion);
         for trigger in [first, last] {
             sql.push(format!("DROP TRIGGER {trigger} ON {name}"));
         }
         for (column, shadow) in table.shadows() {
-            sql.extend(before(expansion, table, &column.new_name, shadow));
+            sql.extend(prepare_column_drop(expansion, table, &column.new_name, shadow));
         }
         let dropped: Vec<String> = table
             .shadows()
@@ -361,9 +361,9 @@ fn keep_new(expansion: &Expansion, table: &Table, former: &[String], unused_for_
             .collect();
         sql.push(format!("ALTER TABLE {name} {}", dropped.join(", ")));
         for (column, shadow) in table.shadows() {
-            sql.extend(taken_over(table, &column.new_name, shadow));
+            sql.extend(promote_shadow_column(table, &column.new_name, shadow));
         }
-        sql.extend(hung_over(table));
+        sql.extend(rename_replacements(table));
         let parents = table.constraints.iter().filter_map(|it| it.parent.clone());
         locks.extend(parents.map(|parent| (parent, "AccessExclusiveLock".to_owned())));
     }
@@ -385,7 +385,7 @@ fn keep_new(expansion: &Expansion, table: &Table, former: &[String], unused_for_
 
 /// Returns SQL that moves identity and sequence ownership to the shadow column, so that they survive dropping the old
 /// column.
-fn before(expansion: &Expansion, table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
+fn prepare_column_drop(expansion: &Expansion, table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
     let mut sql = Vec::new();
     if shadow.default.is_some() {
         // From now on, the table's own default applies.
@@ -423,16 +423,16 @@ fn before(expansion: &Expansion, table: &Table, new_name: &str, shadow: &Shadow)
 }
 
 /// Returns SQL that gives the shadow column the name and properties of the dropped column.
-fn taken_over(table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
+fn promote_shadow_column(table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
     let (name, column) = (table.sql(), quote(new_name));
     let mut sql = vec![format!(
         "ALTER TABLE {name} RENAME COLUMN {} TO {column}",
         quote(&shadow.name)
     )];
-    if let Some(proof) = &shadow.not_null {
+    if let Some(check_name) = &shadow.not_null {
         // The validated CHECK constraint lets this skip the table scan.
         sql.push(format!("ALTER TABLE {name} ALTER COLUMN {column} SET NOT NULL"));
-        sql.push(format!("ALTER TABLE {name} DROP CONSTRAINT {}", quote(proof)));
+        sql.push(format!("ALTER TABLE {name} DROP CONSTRAINT {}", quote(check_name)));
     }
     if let Some(identity) = &shadow.identity {
         sql.push(format!(
@@ -461,7 +461,7 @@ fn taken_over(table: &Table, new_name: &str, shadow: &Shadow) -> Vec<String> {
 }
 
 /// Returns SQL that gives the replacement indexes and constraints the names of the dropped originals.
-fn hung_over(table: &Table) -> Vec<String> {
+fn rename_replacements(table: &Table) -> Vec<String> {
     let name = table.sql();
     let mut sql = Vec::new();
     for index in &table.indexes {

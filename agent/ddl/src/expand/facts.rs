@@ -219,7 +219,7 @@ impl Facts {
 impl TriggerFacts {
     /// Returns whether the trigger function's source contains this identifier.
     #[must_use]
-    pub fn names(&self, word: &str) -> bool {
+    pub fn mentions(&self, word: &str) -> bool {
         self.source
             .split(|c| !identifier::is_part(c))
             .any(|found| identifier::truncate(found) == word || identifier::fold(found) == word)
@@ -229,7 +229,7 @@ impl TriggerFacts {
 impl Dependent {
     /// Returns a description for use in messages.
     #[must_use]
-    pub fn described(&self) -> String {
+    pub fn describe(&self) -> String {
         match (&self.view_schema, &self.view) {
             (Some(schema), Some(view)) => format!("the view {}.{}", quote(schema), quote(view)),
             _ => match &self.publication {

@@ -10,10 +10,10 @@
 //! * `facts` queries the server for tables and versions.
 //! * `survey` determines which objects must be migrated and which block the change.
 //! * `partitions` separates inherited objects from those local to a partition.
-//! * `words` renames columns in expressions.
+//! * `rename_columns` renames columns in expressions.
 //! * `functions` generates the trigger functions.
 //! * `views` generates a version's views, with defaults and privileges.
-//! * `open` generates the steps that open a version.
+//! * `create_version` generates the steps that open a version.
 //! * `contract` generates the steps that leave one version.
 //! * `usage` generates the checks that a version is unused.
 
@@ -21,18 +21,18 @@ mod change;
 mod contract;
 mod facts;
 mod functions;
-mod open;
+mod create_version;
 mod partitions;
-mod survey;
+mod validate;
 mod usage;
 mod views;
-mod words;
+mod rename_columns;
 
 pub use change::{Change, ColumnChange, TableChange, changes};
 pub use contract::{Contraction, Keep, contract};
 pub use facts::{FACTS_SQL, Facts, Grant, State, TableFacts, VERSIONS_SQL, Version};
-pub use open::steps;
-pub use survey::{Permits, Survey, survey};
+pub use create_version::steps;
+pub use validate::{Overrides, ValidatedExpansion, validate_change};
 
 use crate::model::quote;
 use crate::plan::{Class, Step};
@@ -196,8 +196,8 @@ impl Expansion {
     /// Returns the name of the sequence that stores the time, in seconds, of the last write through the `"old"` or
     /// `"new"` version.
     #[must_use]
-    pub(crate) fn marker(&self, which: &str) -> String {
-        format!("{}.pgctl_{which}_use", self.schema())
+    pub(crate) fn usage_marker(&self, version: &str) -> String {
+        format!("{}.pgctl_{version}_use", self.schema())
     }
 }
 
@@ -213,18 +213,18 @@ pub(crate) const SETTINGS: [(&str, &str); 5] = [
 
 /// Builds a transactional step that runs with the pinned `SETTINGS`.
 fn transaction(sql: Vec<String>, locks: Vec<(String, String)>, undo: Vec<String>) -> Step {
-    let mut step = bare(sql, Class::Transaction);
+    let mut step = basic_step(sql, Class::Transaction);
     let pinned = SETTINGS
         .iter()
         .map(|(name, value)| format!("SET {name} = {value}"));
     step.settings = pinned.collect();
-    step.patient = locks.is_empty();
+    step.may_wait_for_locks = locks.is_empty();
     step.locks = locks;
     step.undo = undo;
     step
 }
 
-fn bare(sql: Vec<String>, class: Class) -> Step {
+fn basic_step(sql: Vec<String>, class: Class) -> Step {
     Step {
         path: String::new(),
         line: 0,
@@ -232,7 +232,7 @@ fn bare(sql: Vec<String>, class: Class) -> Step {
         settings: Vec::new(),
         class,
         locks: Vec::new(),
-        patient: true,
+        may_wait_for_locks: true,
         undo: Vec::new(),
         rewrites: Vec::new(),
         scans: Vec::new(),
@@ -243,4 +243,4 @@ fn bare(sql: Vec<String>, class: Class) -> Step {
 }
 
 /// The undo statement of a step that needs no undo.
-const NOTHING: &str = "SELECT 1";
+const NO_UNDO: &str = "SELECT 1";

@@ -2,19 +2,19 @@
 //! objects are reported as blockers.
 
 use super::facts::{Facts, IndexFacts, TableFacts};
-use super::survey::{Surveyor, free};
-use super::words::renamed;
+use super::validate::{TableValidator, replacement_name};
+use super::rename_columns::rename_columns;
 use super::{IndexPart, Table};
 use crate::model::quote;
 use std::collections::BTreeMap;
 
-impl Surveyor<'_> {
+impl TableValidator<'_> {
     /// Reports anything that blocks a type change on a partitioned table, and plans the replacement index of each
     /// partition.
-    pub(super) fn partitions(&mut self, table: &mut Table) {
+    pub(super) fn plan_partitions(&mut self, table: &mut Table) {
         let (facts, root) = (self.facts, self.table);
         if !facts.knows_partitions {
-            self.refuse(
+            self.reject(
                 "the table is partitioned, and the agents are too old to report its partitions; update the agents first",
             );
             return;
@@ -24,31 +24,31 @@ impl Surveyor<'_> {
             .shadows()
             .map(|(column, shadow)| (column.name.clone(), shadow.name.clone()))
             .collect();
-        let partitions: Vec<&TableFacts> = facts.partitions_of(&root.schema, &root.name).collect();
-        for holder in std::iter::once(root).chain(partitions.iter().copied()) {
-            for column in holder.partition_key.iter().filter(|it| changed.contains_key(*it)) {
-                self.refuse(format!(
+        let partition_facts: Vec<&TableFacts> = facts.partitions_of(&root.schema, &root.name).collect();
+        for relation in std::iter::once(root).chain(partition_facts.iter().copied()) {
+            for column in relation.partition_key.iter().filter(|it| changed.contains_key(*it)) {
+                self.reject(format!(
                     "{} is partitioned by {column}, and PostgreSQL cannot change the type of a partition key; create a new table and move the rows",
-                    holder.sql()
+                    relation.sql()
                 ));
             }
         }
-        self.of_whole(table);
-        for partition in &partitions {
+        self.check_partitioned_table(table);
+        for partition in &partition_facts {
             if !matches!(partition.kind.as_str(), "r" | "p") {
-                self.refuse(format!(
+                self.reject(format!(
                     "partition {} is not a local table; detach it first",
                     partition.sql()
                 ));
             }
             if !partition.owned {
-                self.refuse(format!(
+                self.reject(format!(
                     "the rollout role lacks the privileges of the owner of partition {}",
                     partition.sql()
                 ));
             }
-            for (what, column) in of_its_own(partition, root, |name| changed.contains_key(name)) {
-                self.refuse(format!(
+            for (what, column) in local_dependents(partition, root, |name| changed.contains_key(name)) {
+                self.reject(format!(
                     "{what} of the partition {} is not inherited and depends on column {column}; drop it, or define it on the partitioned table",
                     partition.sql()
                 ));
@@ -70,12 +70,12 @@ impl Surveyor<'_> {
         for index in &mut table.indexes {
             let twin = format!("{}.{}", quote(&root.schema), quote(&index.twin));
             let mut above = BTreeMap::from([((root.schema.clone(), index.name.clone()), twin)]);
-            for partition in &partitions {
+            for partition in &partition_facts {
                 for part in &partition.indexes {
-                    let Some(over) = part.above.as_ref().and_then(|over| above.get(over)).cloned() else {
+                    let Some(parent_index) = part.above.as_ref().and_then(|parent_index| above.get(parent_index)).cloned() else {
                         continue;
                     };
-                    let twin_name = free(&part.name, &mut taken);
+                    let twin_name = replacement_name(&part.name, &mut taken);
                     let twin = format!("{}.{}", quote(&partition.schema), quote(&twin_name));
                     above.insert((partition.schema.clone(), part.name.clone()), twin.clone());
                     index.parts.push(IndexPart {
@@ -84,8 +84,8 @@ impl Surveyor<'_> {
                         name: part.name.clone(),
                         twin,
                         twin_name,
-                        above: over,
-                        definition: renamed(&part.definition, |name| changed.get(name).cloned()),
+                        above: parent_index,
+                        definition: rename_columns(&part.definition, |name| changed.get(name).cloned()),
                     });
                 }
             }
@@ -98,14 +98,14 @@ impl Surveyor<'_> {
     }
 
     /// Rejects objects that can be migrated on a regular table but not on a partitioned one.
-    fn of_whole(&mut self, table: &Table) {
+    fn check_partitioned_table(&mut self, table: &Table) {
         let keys: Vec<String> = table
             .indexes
             .iter()
             .filter_map(|index| Some(index.key.as_ref()?.name.clone()))
             .collect();
         for key in keys {
-            self.refuse(format!(
+            self.reject(format!(
                 "{key} is a key of a partitioned table, where PostgreSQL does not support ADD CONSTRAINT ... USING INDEX; \
                  create a new table with the new type and move the rows"
             ));
@@ -117,14 +117,14 @@ impl Surveyor<'_> {
             .map(|constraint| constraint.name.clone())
             .collect();
         for name in foreign {
-            self.refuse(format!(
+            self.reject(format!(
                 "foreign key {name} cannot be added to a partitioned table without blocking writes before PostgreSQL 18; drop \
                  it, and add it again after the version is contracted"
             ));
         }
         let identity = table.shadows().find(|(_, shadow)| shadow.identity.is_some());
         if let Some((column, _)) = identity {
-            self.refuse(format!(
+            self.reject(format!(
                 "{} is an identity column of a partitioned table; use DROP IDENTITY and set a default from a sequence",
                 column.name
             ));
@@ -134,36 +134,36 @@ impl Surveyor<'_> {
 
 /// Returns the partition-local objects that depend on a changing column, each with the column name. They would be
 /// dropped with the old column.
-pub fn of_its_own(
+pub fn local_dependents(
     partition: &TableFacts,
     root: &TableFacts,
-    changes: impl Fn(&str) -> bool,
+    is_changed: impl Fn(&str) -> bool,
 ) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    for column in partition.columns.iter().filter(|column| changes(&column.name)) {
-        let mut say = |what: String| found.push((what, column.name.clone()));
-        let on_it = |numbers: &Option<Vec<i32>>| {
+    for column in partition.columns.iter().filter(|column| is_changed(&column.name)) {
+        let mut report = |object: String| found.push((object, column.name.clone()));
+        let uses_column = |numbers: &Option<Vec<i32>>| {
             numbers
                 .as_ref()
                 .is_some_and(|numbers| numbers.contains(&column.number))
         };
-        let own = |index: &&IndexFacts| index.above.is_none() && on_it(&index.columns);
-        for index in partition.indexes.iter().filter(own) {
-            say(format!("the index {}", index.name));
+        let is_local = |index: &&IndexFacts| index.above.is_none() && uses_column(&index.columns);
+        for index in partition.indexes.iter().filter(is_local) {
+            report(format!("the index {}", index.name));
         }
         for constraint in partition
             .constraints
             .iter()
-            .filter(|it| !it.inherited && on_it(&it.columns))
+            .filter(|it| !it.inherited && uses_column(&it.columns))
         {
-            say(format!("the constraint {}", constraint.name));
+            report(format!("the constraint {}", constraint.name));
         }
         for reference in partition
             .referenced_by
             .iter()
             .filter(|it| it.columns.contains(&column.number))
         {
-            say(format!(
+            report(format!(
                 "the foreign key {} of {}",
                 reference.constraint, reference.table
             ));
@@ -173,14 +173,14 @@ pub fn of_its_own(
             .iter()
             .filter(|it| it.column == column.number)
         {
-            say(dependent.described());
+            report(dependent.describe());
         }
-        let above = root.column(&column.name);
-        if above.is_some_and(|above| above.default != column.default) {
-            say("the default".to_owned());
+        let root_column = root.column(&column.name);
+        if root_column.is_some_and(|root_column| root_column.default != column.default) {
+            report("the default".to_owned());
         }
-        if above.is_some_and(|above| column.not_null && !above.not_null) {
-            say("NOT NULL".to_owned());
+        if root_column.is_some_and(|root_column| column.not_null && !root_column.not_null) {
+            report("NOT NULL".to_owned());
         }
     }
     found
@@ -188,27 +188,27 @@ pub fn of_its_own(
 
 /// Returns `table` updated with its current partitions and their index names, because partitions may have been added
 /// since the expansion.
-pub fn as_it_is(table: &Table, facts: &Facts) -> Table {
+pub fn with_current_partitions(table: &Table, facts: &Facts) -> Table {
     let mut table = table.clone();
     let partitions: Vec<&TableFacts> = facts.partitions_of(&table.schema, &table.name).collect();
     table.partitions = partitions.iter().map(|partition| partition.sql()).collect();
     for index in &mut table.indexes {
         index.parts.clear();
-        let mut above = vec![(
+        let mut parent_pairs = vec![(
             (table.schema.clone(), index.name.clone()),
             (table.schema.clone(), index.twin.clone()),
         )];
         for partition in &partitions {
-            let under = |over: &(String, String)| {
+            let attached_to = |parent: &(String, String)| {
                 let part = partition
                     .indexes
                     .iter()
-                    .find(|part| part.above.as_ref() == Some(over));
+                    .find(|part| part.above.as_ref() == Some(parent));
                 part.map(|part| (partition.schema.clone(), part.name.clone()))
             };
-            let pair = above
+            let pair = parent_pairs
                 .iter()
-                .find_map(|(old, new)| Some((under(old)?, under(new)?)));
+                .find_map(|(old, new)| Some((attached_to(old)?, attached_to(new)?)));
             let Some((old, new)) = pair else { continue };
             index.parts.push(IndexPart {
                 table: partition.sql(),
@@ -218,7 +218,7 @@ pub fn as_it_is(table: &Table, facts: &Facts) -> Table {
                 twin_name: new.1.clone(),
                 ..IndexPart::default()
             });
-            above.push((old, new));
+            parent_pairs.push((old, new));
         }
     }
     table

@@ -3,35 +3,35 @@
 
 use super::contract::Keep;
 use super::facts::State;
-use super::{Expansion, NOTHING, Table, literal, transaction};
+use super::{Expansion, NO_UNDO, Table, literal, transaction};
 use crate::plan::Step;
 
 /// The maximum number of watch steps. Splitting the wait keeps each step short and lets the rollout pause between
 /// steps.
-const WATCHES_MOST: u64 = 40;
+const MAX_WATCH_STEPS: u64 = 40;
 /// The minimum duration of a watch step.
-const WATCH_SHORTEST: u64 = 10;
+const MIN_WATCH_SECONDS: u64 = 10;
 /// Application names of sessions that do not count as usage.
-const NOT_PROGRAMS: &str = "'pgctl-rollout', 'pgctl-agent', 'pg_dump'";
+const IGNORED_APPLICATIONS: &str = "'pgctl-rollout', 'pgctl-agent', 'pg_dump'";
 
 /// Returns steps that poll ten times per second for sessions using the version to be removed. A query through the new
 /// version locks both the view and the table. A query through the old version locks only the table.
 pub fn watch(
     expansion: &Expansion,
-    left: &[(Table, Vec<String>)],
+    tables: &[(Table, Vec<String>)],
     keep: Keep,
     seconds: u64,
     state: State,
 ) -> Vec<Step> {
     // A version that was never opened has no views to use.
-    if state == State::Expanding || left.is_empty() {
+    if state == State::Expanding || tables.is_empty() {
         return Vec::new();
     }
     let length = seconds
-        .div_ceil(WATCHES_MOST)
-        .max(WATCH_SHORTEST)
+        .div_ceil(MAX_WATCH_STEPS)
+        .max(MIN_WATCH_SECONDS)
         .min(seconds.max(1));
-    let pairs: Vec<String> = left
+    let pairs: Vec<String> = tables
         .iter()
         .flat_map(|(table, _)| {
             // A query that names a partition locks only that partition.
@@ -45,7 +45,7 @@ pub fn watch(
             })
         })
         .collect();
-    let (goes, condition) = match keep {
+    let (removed_version, condition) = match keep {
         Keep::New => (
             "old",
             "l.relation = pair.base AND NOT EXISTS (SELECT FROM held v WHERE v.pid = l.pid AND v.relation = pair.version)",
@@ -55,7 +55,7 @@ pub fn watch(
     let written = if keep == Keep::Tables {
         String::new()
     } else {
-        gate(expansion, goes, length)
+        recent_write_check(expansion, removed_version, length)
     };
     // Read `pg_locks` once per poll. With two reads, a session could appear to hold the table lock without the view
     // lock. ROW SHARE locks are ignored, because foreign key checks from other tables take them.
@@ -65,26 +65,26 @@ pub fn watch(
          coalesce(a.application_name, '?'), l.relation::regclass) INTO found FROM held l JOIN pg_stat_activity a ON a.pid = l.pid JOIN (VALUES \
          {}) pair(base, version) ON {condition} WHERE l.locktype = 'relation' AND l.granted AND l.mode IN ('AccessShareLock', \
          'RowExclusiveLock') AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AND l.pid <> \
-         pg_backend_pid() AND a.usesysid IS NOT NULL AND coalesce(a.application_name, '') NOT IN ({NOT_PROGRAMS}) LIMIT 1; IF found IS NOT NULL \
-         THEN RAISE EXCEPTION 'the {goes} version is in use: %', found USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF; EXIT WHEN clock_timestamp() >= ends; PERFORM \
+         pg_backend_pid() AND a.usesysid IS NOT NULL AND coalesce(a.application_name, '') NOT IN ({IGNORED_APPLICATIONS}) LIMIT 1; IF found IS NOT NULL \
+         THEN RAISE EXCEPTION 'the {removed_version} version is in use: %', found USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF; EXIT WHEN clock_timestamp() >= ends; PERFORM \
          pg_sleep(0.1); END LOOP; END",
         pairs.join(", ")
     ));
     let count = seconds.div_ceil(length);
     (0..count)
-        .map(|_| transaction(vec![sql.clone()], Vec::new(), vec![NOTHING.to_owned()]))
+        .map(|_| transaction(vec![sql.clone()], Vec::new(), vec![NO_UNDO.to_owned()]))
         .collect()
 }
 
 /// Returns PL/pgSQL that raises an error if the given version was written to within the last `seconds`.
-pub fn gate(expansion: &Expansion, goes: &str, seconds: u64) -> String {
+pub fn recent_write_check(expansion: &Expansion, removed_version: &str, seconds: u64) -> String {
     if !expansion.tables.iter().any(Table::has_shadows) {
         return String::new();
     }
-    let marker = literal(&expansion.marker(goes));
+    let marker = literal(&expansion.usage_marker(removed_version));
     format!(
         "IF to_regclass({marker}) IS NOT NULL AND coalesce(pg_sequence_last_value(to_regclass({marker})), 0) >= \
-         floor(extract(epoch FROM clock_timestamp()))::bigint - {seconds} THEN RAISE EXCEPTION 'the {goes} version was written to % s ago, but must be unused for {seconds} s', floor(extract(epoch FROM clock_timestamp()))::bigint - \
+         floor(extract(epoch FROM clock_timestamp()))::bigint - {seconds} THEN RAISE EXCEPTION 'the {removed_version} version was written to % s ago, but must be unused for {seconds} s', floor(extract(epoch FROM clock_timestamp()))::bigint - \
          pg_sequence_last_value(to_regclass({marker})) USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF;"
     )
 }

@@ -5,10 +5,10 @@ use crate::model::quote;
 use std::collections::BTreeSet;
 
 /// The privileges that are meaningful on a view.
-const ON_VIEWS: [&str; 4] = ["SELECT", "INSERT", "UPDATE", "DELETE"];
+const VIEW_PRIVILEGES: [&str; 4] = ["SELECT", "INSERT", "UPDATE", "DELETE"];
 
 /// Returns the statements that create a table's view.
-pub fn make(expansion: &Expansion, table: &Table) -> Vec<String> {
+pub fn create_view(expansion: &Expansion, table: &Table) -> Vec<String> {
     let view = expansion.view(table);
     let columns: Vec<String> = table
         .columns
@@ -43,19 +43,19 @@ pub fn make(expansion: &Expansion, table: &Table) -> Vec<String> {
     }
     let mut users = BTreeSet::new();
     for grant in &table.grants {
-        sql.extend(granted(grant, "", &view));
+        sql.extend(grant_sql(grant, "", &view));
         users.insert(grant.to.as_str());
     }
     for column in &table.columns {
         for grant in &column.grants {
-            sql.extend(granted(grant, &column.new_name, &view));
+            sql.extend(grant_sql(grant, &column.new_name, &view));
             users.insert(grant.to.as_str());
             if let Some(shadow) = &column.shadow {
-                sql.extend(granted(grant, &shadow.name, &table.sql()));
+                sql.extend(grant_sql(grant, &shadow.name, &table.sql()));
             }
         }
     }
-    for sequence in identities(table) {
+    for sequence in identity_sequences(table) {
         // Inserting into an identity column needs no privilege on its sequence, but the view's default calls `nextval`,
         // which does.
         for grant in inserters(table) {
@@ -68,7 +68,7 @@ pub fn make(expansion: &Expansion, table: &Table) -> Vec<String> {
     sql
 }
 
-fn identities(table: &Table) -> impl Iterator<Item = &String> {
+fn identity_sequences(table: &Table) -> impl Iterator<Item = &String> {
     table
         .shadows()
         .filter(|(_, shadow)| shadow.identity.is_some())
@@ -83,8 +83,8 @@ fn inserters(table: &Table) -> BTreeSet<&str> {
         .collect()
 }
 
-fn granted(grant: &Grant, column: &str, on: &str) -> Option<String> {
-    if !ON_VIEWS.contains(&grant.privilege.as_str()) {
+fn grant_sql(grant: &Grant, column: &str, on: &str) -> Option<String> {
+    if !VIEW_PRIVILEGES.contains(&grant.privilege.as_str()) {
         return None;
     }
     let column = if column.is_empty() {
@@ -92,13 +92,13 @@ fn granted(grant: &Grant, column: &str, on: &str) -> Option<String> {
     } else {
         format!(" ({})", quote(column))
     };
-    let further = if grant.grantable && grant.to != "PUBLIC" {
+    let grant_option = if grant.grantable && grant.to != "PUBLIC" {
         " WITH GRANT OPTION"
     } else {
         ""
     };
     Some(format!(
-        "GRANT {}{column} ON {on} TO {}{further}",
+        "GRANT {}{column} ON {on} TO {}{grant_option}",
         grant.privilege, grant.to
     ))
 }

@@ -9,13 +9,13 @@ pub struct Body {
     /// Every word in lowercase, including those inside string literals.
     pub words: BTreeSet<String>,
     /// Whether the body cannot be analyzed, because it uses dynamic SQL or a language other than SQL and PL/pgSQL.
-    pub hidden: bool,
+    pub opaque: bool,
 }
 
 impl Body {
     /// Collects the words of `text`, which is written in `language`.
     #[must_use]
-    pub fn of(text: &str, language: &str) -> Body {
+    pub fn new(text: &str, language: &str) -> Body {
         let lower = text.to_lowercase();
         let words: BTreeSet<String> = lower
             .split(|c: char| !c.is_alphanumeric() && c != '_')
@@ -23,18 +23,18 @@ impl Body {
             .map(|word| identifier::truncate(word).to_owned())
             .collect();
         Body {
-            hidden: words.contains("execute") || !matches!(language, "sql" | "plpgsql"),
+            opaque: words.contains("execute") || !matches!(language, "sql" | "plpgsql"),
             words,
         }
     }
 
     /// Returns whether the body contains a query, so that a word in it may name a relation.
     #[must_use]
-    pub fn asks(&self) -> bool {
-        const ASKS: [&str; 8] = [
+    pub fn has_query(&self) -> bool {
+        const QUERY_KEYWORDS: [&str; 8] = [
             "select", "from", "table", "perform", "insert", "update", "delete", "merge",
         ];
-        ASKS.iter().any(|word| self.words.contains(*word))
+        QUERY_KEYWORDS.iter().any(|word| self.words.contains(*word))
     }
 
     /// Returns whether the body may write rows.
@@ -82,6 +82,6 @@ impl Expr {
                 last.eq_ignore_ascii_case(keyword).then_some(rest)
             });
         matches!(self.names.as_slice(), [name, _, _, _] if name == column)
-            && operand.is_some_and(|operand| identifier::names(operand.trim_matches(padding), column))
+            && operand.is_some_and(|operand| identifier::is_identifier_for(operand.trim_matches(padding), column))
     }
 }

@@ -35,7 +35,7 @@ pub fn fold(written: &str) -> String {
 }
 
 /// Whether `sql` is only an identifier for `name`, and not a longer expression that starts with one.
-pub fn names(sql: &str, name: &str) -> bool {
+pub fn is_identifier_for(sql: &str, name: &str) -> bool {
     let single = match sql.strip_suffix('"').and_then(|rest| rest.split_once('"')) {
         Some(("" | "u&" | "U&", inner)) => !inner.replace("\"\"", "").contains('"'),
         _ => sql.chars().all(is_part),

@@ -1,15 +1,15 @@
 //! A parser-independent model of SQL statements. Only the `read` module sees the parser's syntax tree.
 
-mod act;
+mod statement;
 mod expr;
 pub(crate) mod identifier;
 mod name;
 mod table;
 mod type_name;
 
-pub use act::{Act, AlteredKind, DomainAct, DroppedKind, IndexAct, ReindexTarget, SequenceAct, TypeAct};
+pub use statement::{StatementKind, AlteredKind, DomainAction, DroppedKind, IndexAction, ReindexTarget, SequenceAction, TypeAction};
 pub use expr::{Body, Expr};
-pub use name::{Name, is_reserved, quote, quoted, renamed, shown};
+pub use name::{Name, is_reserved, quote, quote_list, rename_identifier, display_name};
 pub use table::{Column, Constraint, ConstraintKind, Generated, TableAction, TablePart};
 pub use type_name::TypeName;
 
@@ -23,5 +23,5 @@ pub struct Statement {
     pub end: usize,
     /// The text without the semicolon.
     pub sql: String,
-    pub act: Act,
+    pub kind: StatementKind,
 }

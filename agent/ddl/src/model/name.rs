@@ -11,21 +11,21 @@ use std::hash::{Hash, Hasher};
 /// form finds the table.
 #[derive(Debug, Clone)]
 pub struct Name {
-    /// None for `public`.
+    /// None for `explicit_public`.
     pub schema: Option<String>,
     pub name: String,
-    /// Whether the `public` schema was written explicitly.
-    public: bool,
+    /// Whether the `explicit_public` schema was written explicitly.
+    explicit_public: bool,
 }
 
 impl Name {
     #[must_use]
     pub fn new(schema: Option<String>, name: impl Into<String>) -> Name {
-        let public = schema.as_deref() == Some("public");
+        let explicit_public = schema.as_deref() == Some("public");
         Name {
-            schema: schema.filter(|_| !public),
+            schema: schema.filter(|_| !explicit_public),
             name: name.into(),
-            public,
+            explicit_public,
         }
     }
 
@@ -36,7 +36,7 @@ impl Name {
 
     /// Returns another name in the same schema.
     #[must_use]
-    pub fn beside(&self, name: impl Into<String>) -> Name {
+    pub fn in_same_schema(&self, name: impl Into<String>) -> Name {
         Name {
             name: name.into(),
             ..self.clone()
@@ -46,17 +46,17 @@ impl Name {
     /// Returns whether the name has an explicit schema, which makes it independent of the search path.
     #[must_use]
     pub fn qualified(&self) -> bool {
-        self.public || self.schema.is_some()
+        self.explicit_public || self.schema.is_some()
     }
 
-    /// Returns the name for reports and plans. It omits `public`, so both spellings look the same. Use `Display` for
+    /// Returns the name for reports and plans. It omits `explicit_public`, so both spellings look the same. Use `Display` for
     /// SQL.
     #[must_use]
-    pub fn shown(&self) -> String {
-        shown(&self.to_string()).to_owned()
+    pub fn display_name(&self) -> String {
+        display_name(&self.to_string()).to_owned()
     }
 
-    /// Returns the name in the form that [`super::TypeName`] uses: folded, unquoted and without `public`.
+    /// Returns the name in the form that [`super::TypeName`] uses: folded, unquoted and without `explicit_public`.
     #[must_use]
     pub fn folded(&self) -> String {
         match &self.schema {
@@ -70,9 +70,9 @@ impl Name {
     }
 }
 
-/// Strips the `public` schema from an SQL name, for reports and plans.
+/// Strips the `explicit_public` schema from an SQL name, for reports and plans.
 #[must_use]
-pub fn shown(sql: &str) -> &str {
+pub fn display_name(sql: &str) -> &str {
     sql.strip_prefix("public.").unwrap_or(sql)
 }
 
@@ -105,7 +105,7 @@ impl Hash for Name {
 /// Formats the name as SQL, quoted if necessary, with its schema if one was written.
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.public {
+        if self.explicit_public {
             f.write_str("public.")?;
         } else if let Some(schema) = &self.schema {
             write!(f, "{}.", quote(schema))?;
@@ -116,7 +116,7 @@ impl fmt::Display for Name {
 
 /// Returns the identifiers as a comma-separated SQL list.
 #[must_use]
-pub fn quoted(names: &[String]) -> String {
+pub fn quote_list(names: &[String]) -> String {
     let names: Vec<String> = names.iter().map(|name| quote(name)).collect();
     names.join(", ")
 }
@@ -139,7 +139,7 @@ pub fn quote(name: &str) -> String {
 
 /// Replaces the identifier `from` with `to` in an SQL fragment. String literals are unchanged.
 #[must_use]
-pub fn renamed(sql: &str, from: &str, to: &str) -> String {
+pub fn rename_identifier(sql: &str, from: &str, to: &str) -> String {
     let mut out = String::new();
     let mut rest = sql;
     while let Some(first) = rest.chars().next() {
@@ -148,13 +148,13 @@ pub fn renamed(sql: &str, from: &str, to: &str) -> String {
             c if identifier::is_part(c) => rest.find(|c| !identifier::is_part(c)).unwrap_or(rest.len()),
             c => c.len_utf8(),
         };
-        let (word, behind) = rest.split_at(length);
+        let (word, after) = rest.split_at(length);
         if first != '\'' && identifier::fold(word) == from {
             out.push_str(&quote(to));
         } else {
             out.push_str(word);
         }
-        rest = behind;
+        rest = after;
     }
     out
 }

@@ -46,15 +46,15 @@ pub struct Constraint {
 impl Constraint {
     /// Returns whether the constraint depends on `column` and would be dropped with it.
     #[must_use]
-    pub fn is_of(&self, column: &str) -> bool {
-        let names = |columns: &[String]| columns.iter().any(|name| name == column);
+    pub fn uses_column(&self, column: &str) -> bool {
+        let includes = |columns: &[String]| columns.iter().any(|name| name == column);
         match &self.kind {
-            ConstraintKind::NotNull { column: own } => own == column,
+            ConstraintKind::NotNull { column: name } => name == column,
             ConstraintKind::Check(expr) => expr.mentions(column),
             ConstraintKind::Unique { columns, .. }
             | ConstraintKind::PrimaryKey { columns, .. }
             | ConstraintKind::ForeignKey { columns, .. }
-            | ConstraintKind::Exclude { columns } => names(columns),
+            | ConstraintKind::Exclude { columns } => includes(columns),
         }
     }
 }

@@ -4,13 +4,13 @@
 //! * `class` decides how a statement is resumed and whether it may wait for its locks.
 //! * `undo` generates the statement that reverts another.
 
-mod class;
+mod classify;
 mod steps;
 mod undo;
 
-pub use steps::{PlanOptions, Refusal, plan};
+pub use steps::{PlanOptions, PlanError, plan};
 
-use crate::verdict::Finding;
+use crate::analysis::Finding;
 
 /// One step of a rollout.
 #[derive(Debug, Clone)]
@@ -26,7 +26,7 @@ pub struct Step {
     /// The strongest lock on each relation, as pairs of SQL name and `pg_locks` mode.
     pub locks: Vec<(String, String)>,
     /// Whether the step runs without a lock timeout, because waiting for its locks blocks no other session.
-    pub patient: bool,
+    pub may_wait_for_locks: bool,
     /// The statements that revert the step, or empty if it cannot be reverted. An index built CONCURRENTLY needs none:
     /// it is dropped implicitly.
     pub undo: Vec<String>,
@@ -69,7 +69,7 @@ pub enum Class {
         set: String,
         filter: String,
     },
-    Outside,
+    NonTransactional,
 }
 
 impl Class {
@@ -82,13 +82,13 @@ impl Class {
             Class::Reindex { .. } => "reindex",
             Class::Detach { .. } => "detach",
             Class::Backfill { .. } => "backfill",
-            Class::Outside => "outside",
+            Class::NonTransactional => "outside",
         }
     }
 
     /// Describes how a step of this class is resumed.
     #[must_use]
-    pub fn resumed(&self) -> &'static str {
+    pub fn resume_description(&self) -> &'static str {
         match self {
             Class::Transaction => "skipped if its completion record was committed, otherwise run again",
             Class::CreateIndex { .. } => {
@@ -98,7 +98,7 @@ impl Class {
             Class::Reindex { .. } => "leftover indexes are dropped, then the step runs again",
             Class::Detach { .. } => "skipped if the partition is detached; a pending detach is finalized",
             Class::Backfill { .. } => "continues after the last committed batch",
-            Class::Outside => "run again",
+            Class::NonTransactional => "run again",
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Splits scripts into rollout steps.
 
-use super::class::{self, Outcome};
+use super::classify::{self, Classification};
 use super::{Class, Step, undo};
 use crate::catalog::Catalog;
-use crate::lint::{Judged, JudgedFile, Options, lint};
-use crate::model::{Act, Name, Statement, TableAction};
-use crate::read::script;
+use crate::lint::{AnalyzedStatement, AnalyzedFile, Options, lint};
+use crate::model::{StatementKind, Name, Statement, TableAction};
+use crate::parse::script;
 
 /// Options for planning a rollout.
 #[derive(Debug, Clone, Default)]
@@ -17,7 +17,7 @@ pub struct PlanOptions {
 
 /// The reason why a statement cannot be part of a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct PlanError {
     pub path: String,
     pub line: usize,
     pub reason: String,
@@ -31,114 +31,114 @@ pub fn plan(
     files: &[(String, String)],
     catalog: &Catalog,
     options: &PlanOptions,
-) -> Result<Vec<Step>, Vec<Refusal>> {
-    let judged = lint(files, catalog.clone(), &options.lint);
-    let originals: Vec<Original> = files
+) -> Result<Vec<Step>, Vec<PlanError>> {
+    let analyzed = lint(files, catalog.clone(), &options.lint);
+    let fixed_scripts: Vec<FixedScript> = files
         .iter()
-        .zip(&judged)
-        .map(|((_, text), file)| Original::of(text, file, options.as_written))
+        .zip(&analyzed)
+        .map(|((_, text), file)| FixedScript::new(text, file, options.as_written))
         .collect();
     let texts: Vec<(String, String)> = files
         .iter()
-        .zip(&originals)
-        .map(|((path, _), original)| (path.clone(), original.text.clone()))
+        .zip(&fixed_scripts)
+        .map(|((path, _), fixed_script)| (path.clone(), fixed_script.text.clone()))
         .collect();
     let mut steps = Vec::new();
-    let mut refusals = Vec::new();
+    let mut errors = Vec::new();
     // The schema as it will be when the current statement runs.
-    let mut then = catalog.clone();
-    then.file = 1;
-    for (file, original) in lint(&texts, catalog.clone(), &options.lint)
+    let mut evolving_catalog = catalog.clone();
+    evolving_catalog.file = 1;
+    for (file, fixed_script) in lint(&texts, catalog.clone(), &options.lint)
         .iter()
-        .zip(&originals)
+        .zip(&fixed_scripts)
     {
-        Cutter::new(file, original, options).cut(&mut then, &mut steps, &mut refusals);
+        StepBuilder::new(file, fixed_script, options).build(&mut evolving_catalog, &mut steps, &mut errors);
     }
-    if refusals.is_empty() {
+    if errors.is_empty() {
         Ok(steps)
     } else {
-        Err(refusals)
+        Err(errors)
     }
 }
 
 /// A script with safer forms substituted, and a mapping back to the original statements.
-struct Original {
+struct FixedScript {
     text: String,
     /// For each original statement: its start and end in `text`, its original line, and whether it was replaced.
-    places: Vec<(usize, usize, usize, bool)>,
+    spans: Vec<(usize, usize, usize, bool)>,
 }
 
-impl Original {
-    fn of(script: &str, file: &JudgedFile, as_written: bool) -> Original {
-        let mut original = Original {
+impl FixedScript {
+    fn new(script: &str, file: &AnalyzedFile, as_written: bool) -> FixedScript {
+        let mut fixed_script = FixedScript {
             text: String::new(),
-            places: Vec::new(),
+            spans: Vec::new(),
         };
         let mut at = 0;
-        for Judged { statement, verdict } in &file.statements {
-            original
+        for AnalyzedStatement { statement, verdict } in &file.statements {
+            fixed_script
                 .text
                 .push_str(script.get(at..statement.start).unwrap_or_default());
-            let begin = original.text.len();
+            let begin = fixed_script.text.len();
             let fix = verdict
                 .fix
                 .as_ref()
-                .filter(|fix| !as_written && !verdict.findings.is_empty() && has_way_back(fix));
+                .filter(|fix| !as_written && !verdict.findings.is_empty() && is_revertible(fix));
             match fix {
-                Some(fix) => original.text.push_str(&fix.join("\n")),
-                None => original
+                Some(fix) => fixed_script.text.push_str(&fix.join("\n")),
+                None => fixed_script
                     .text
                     .push_str(script.get(statement.start..statement.end).unwrap_or_default()),
             }
-            original
-                .places
-                .push((begin, original.text.len(), statement.line, fix.is_some()));
+            fixed_script
+                .spans
+                .push((begin, fixed_script.text.len(), statement.line, fix.is_some()));
             at = statement.end;
         }
-        original.text.push_str(script.get(at..).unwrap_or_default());
-        original
+        fixed_script.text.push_str(script.get(at..).unwrap_or_default());
+        fixed_script
     }
 
-    fn place(&self, statement: &Statement) -> Place {
+    fn position(&self, statement: &Statement) -> SourcePosition {
         let at = self
-            .places
+            .spans
             .partition_point(|(_, end, ..)| *end <= statement.start);
-        let (line, replaced) = match self.places.get(at) {
+        let (line, replaced) = match self.spans.get(at) {
             Some((begin, _, line, replaced)) if *begin <= statement.start => (*line, *replaced),
             _ => (statement.line, false),
         };
-        Place { at, line, replaced }
+        SourcePosition { index: at, line, replaced }
     }
 }
 
 /// Identifies the original statement from which a statement of the fixed script comes.
 #[derive(Debug, Clone, Copy)]
-struct Place {
-    at: usize,
+struct SourcePosition {
+    index: usize,
     line: usize,
     replaced: bool,
 }
 
 /// Returns whether every part of a fix can be reverted, up to the last part that existing rows can make fail. The
 /// original statement would have failed without changing anything.
-fn has_way_back(fix: &[String]) -> bool {
+fn is_revertible(fix: &[String]) -> bool {
     let parts = script(&fix.join("\n")).statements;
-    let refusable = parts.iter().rposition(|part| match &part.act {
-        Act::AlterTable { parts, .. } => parts
+    let last_fallible = parts.iter().rposition(|part| match &part.act {
+        StatementKind::AlterTable { parts, .. } => parts
             .iter()
             .any(|part| matches!(part.action, TableAction::ValidateConstraint(_))),
-        Act::CreateIndex { unique, .. } => *unique,
+        StatementKind::CreateIndex { unique, .. } => *unique,
         _ => false,
     });
-    parts[..refusable.unwrap_or(0)]
+    parts[..last_fallible.unwrap_or(0)]
         .iter()
-        .all(|part| matches!(part.act, Act::CreateIndex { .. }) || undo::of(&part.act).is_some())
+        .all(|part| matches!(part.kind, StatementKind::CreateIndex { .. }) || undo::undo_statement(&part.kind).is_some())
 }
 
 /// Builds the steps of one script, tracking its session state across statements.
-struct Cutter<'a> {
-    file: &'a JudgedFile,
-    original: &'a Original,
+struct StepBuilder<'a> {
+    file: &'a AnalyzedFile,
+    fixed_script: &'a FixedScript,
     options: &'a PlanOptions,
     settings: Vec<String>,
     /// The step of the open transaction.
@@ -149,11 +149,11 @@ struct Cutter<'a> {
     parts: (usize, usize),
 }
 
-impl<'a> Cutter<'a> {
-    fn new(file: &'a JudgedFile, original: &'a Original, options: &'a PlanOptions) -> Cutter<'a> {
-        Cutter {
+impl<'a> StepBuilder<'a> {
+    fn new(file: &'a AnalyzedFile, fixed_script: &'a FixedScript, options: &'a PlanOptions) -> StepBuilder<'a> {
+        StepBuilder {
             file,
-            original,
+            fixed_script,
             options,
             settings: Vec::new(),
             open: None,
@@ -162,36 +162,36 @@ impl<'a> Cutter<'a> {
         }
     }
 
-    fn cut(mut self, catalog: &mut Catalog, steps: &mut Vec<Step>, refusals: &mut Vec<Refusal>) {
+    fn build(mut self, catalog: &mut Catalog, steps: &mut Vec<Step>, errors: &mut Vec<PlanError>) {
         if self.options.lint.transaction {
-            self.open = Some(self.empty(1));
+            self.open = Some(self.empty_step(1));
         }
-        for judged in &self.file.statements {
-            let place = self.original.place(&judged.statement);
-            if let Err(reason) = self.take(judged, catalog, place, steps) {
-                refusals.push(self.refusal(place.line, reason));
+        for analyzed in &self.file.statements {
+            let position = self.fixed_script.position(&analyzed.statement);
+            if let Err(reason) = self.process_statement(analyzed, catalog, position, steps) {
+                errors.push(self.error(position.line, reason));
             }
-            catalog.apply(&judged.statement.act);
+            catalog.apply(&analyzed.statement.kind);
         }
         if self.options.lint.transaction {
-            self.close(steps);
+            self.close_transaction(steps);
         } else if let Some(open) = &self.open {
-            refusals.push(self.refusal(
+            errors.push(self.error(
                 open.line,
                 "the transaction that begins here has no COMMIT".to_owned(),
             ));
         }
     }
 
-    fn refusal(&self, line: usize, reason: String) -> Refusal {
-        Refusal {
+    fn error(&self, line: usize, reason: String) -> PlanError {
+        PlanError {
             path: self.file.path.clone(),
             line,
             reason,
         }
     }
 
-    fn empty(&self, line: usize) -> Step {
+    fn empty_step(&self, line: usize) -> Step {
         Step {
             path: self.file.path.clone(),
             line,
@@ -199,7 +199,7 @@ impl<'a> Cutter<'a> {
             settings: self.settings.clone(),
             class: Class::Transaction,
             locks: Vec::new(),
-            patient: true,
+            may_wait_for_locks: true,
             undo: Vec::new(),
             rewrites: Vec::new(),
             scans: Vec::new(),
@@ -209,56 +209,56 @@ impl<'a> Cutter<'a> {
         }
     }
 
-    fn take(
+    fn process_statement(
         &mut self,
-        judged: &Judged,
+        analyzed: &AnalyzedStatement,
         catalog: &Catalog,
-        place: Place,
+        position: SourcePosition,
         steps: &mut Vec<Step>,
     ) -> Result<(), String> {
-        let statement = &judged.statement;
-        match &statement.act {
-            Act::Unread { line: at, reason } => {
+        let statement = &analyzed.statement;
+        match &statement.kind {
+            StatementKind::Unparsed { line: at, reason } => {
                 return Err(format!("could not parse the statement (line {at}): {reason}"));
             }
-            Act::Meta(command) => {
+            StatementKind::PsqlCommand(command) => {
                 return Err(format!(
                     "psql meta-command {command} is not supported in a rollout"
                 ));
             }
-            Act::Copy { into: true, .. } => {
+            StatementKind::Copy { into: true, .. } => {
                 return Err("COPY FROM is not supported in a rollout; load the rows manually".to_owned());
             }
-            Act::Begin if self.open.is_some() => {
+            StatementKind::Begin if self.open.is_some() => {
                 return Err("there is already a transaction in progress".to_owned());
             }
-            Act::Begin => {
-                self.open = Some(self.empty(place.line));
+            StatementKind::Begin => {
+                self.open = Some(self.empty_step(position.line));
                 self.open_undoable = true;
                 return Ok(());
             }
-            Act::Commit => {
+            StatementKind::Commit => {
                 if self.open.is_none() || self.options.lint.transaction {
                     return Err("COMMIT has no matching BEGIN in the script".to_owned());
                 }
-                self.close(steps);
+                self.close_transaction(steps);
                 return Ok(());
             }
-            Act::Rollback => return Err("ROLLBACK is not supported in a rollout; remove it".to_owned()),
-            Act::Set { name, local, .. } => {
-                self.set(&statement.sql, name, *local);
+            StatementKind::Rollback => return Err("ROLLBACK is not supported in a rollout; remove it".to_owned()),
+            StatementKind::Set { name, local, .. } => {
+                self.apply_setting(&statement.sql, name, *local);
                 return Ok(());
             }
-            Act::Query { .. } if statement.sql.contains("set_config(") => {
-                self.set(&statement.sql, "", false);
+            StatementKind::Query { .. } if statement.sql.contains("set_config(") => {
+                self.apply_setting(&statement.sql, "", false);
                 return Ok(());
             }
             _ => {}
         }
-        self.statement(judged, catalog, place, steps)
+        self.add_statement(analyzed, catalog, position, steps)
     }
 
-    fn set(&mut self, sql: &str, name: &str, local: bool) {
+    fn apply_setting(&mut self, sql: &str, name: &str, local: bool) {
         // The rollout controls lock and statement timeouts itself.
         if matches!(name, "lock_timeout" | "statement_timeout" | "transaction_timeout") {
             return;
@@ -271,47 +271,47 @@ impl<'a> Cutter<'a> {
         }
     }
 
-    fn statement(
+    fn add_statement(
         &mut self,
-        judged: &Judged,
+        analyzed: &AnalyzedStatement,
         catalog: &Catalog,
-        place: Place,
+        position: SourcePosition,
         steps: &mut Vec<Step>,
     ) -> Result<(), String> {
-        let statement = &judged.statement;
-        let Outcome { class, sql, patient } = class::of(
-            judged,
+        let statement = &analyzed.statement;
+        let Classification { class, sql, may_wait_for_locks: patient } = classify::classify(
+            analyzed,
             catalog,
             self.open.is_some(),
             self.options.as_written,
             steps,
         )?;
-        let taken_back = undo::of(&statement.act);
+        let undo_sql = undo::undo_statement(&statement.kind);
         let inside = self.open.is_some();
         let mut step = match self.open.take() {
             Some(open) => open,
-            None => self.empty(place.line),
+            None => self.empty_step(position.line),
         };
         step.sql.push(sql);
         step.class = class;
-        step.patient &= patient;
-        step.rewritten |= place.replaced;
+        step.may_wait_for_locks &= patient;
+        step.rewritten |= position.replaced;
         // H73 does not apply, because a batched update is not one long transaction.
         let in_batches = matches!(step.class, Class::Backfill { .. });
-        let findings = judged.verdict.findings.iter();
+        let findings = analyzed.verdict.findings.iter();
         step.findings.extend(
             findings
                 .filter(|finding| !in_batches || finding.rule != "H73")
                 .cloned(),
         );
-        let verdict = &judged.verdict;
+        let verdict = &analyzed.verdict;
         for (name, mode) in &verdict.locks {
             step.locks.push((name.to_string(), mode.to_string()));
         }
-        step.rewrites.extend(verdict.rewrites.iter().map(Name::shown));
-        step.scans.extend(verdict.scans.iter().map(Name::shown));
+        step.rewrites.extend(verdict.rewrites.iter().map(Name::display_name));
+        step.scans.extend(verdict.scans.iter().map(Name::display_name));
         if inside {
-            match taken_back {
+            match undo_sql {
                 Some(undo) if self.open_undoable => step.undo.insert(0, undo),
                 _ => {
                     self.open_undoable = false;
@@ -320,10 +320,10 @@ impl<'a> Cutter<'a> {
             }
             self.open = Some(step);
         } else {
-            step.undo.extend(taken_back);
+            step.undo.extend(undo_sql);
             self.parts = match self.parts {
-                (at, count) if at == place.at => (at, count + 1),
-                _ => (place.at, 0),
+                (at, count) if at == position.index => (at, count + 1),
+                _ => (position.index, 0),
             };
             step.parts_before = self.parts.1;
             steps.push(step);
@@ -331,7 +331,7 @@ impl<'a> Cutter<'a> {
         Ok(())
     }
 
-    fn close(&mut self, steps: &mut Vec<Step>) {
+    fn close_transaction(&mut self, steps: &mut Vec<Step>) {
         if let Some(step) = self.open.take()
             && !step.sql.is_empty()
         {

@@ -1,17 +1,17 @@
 //! Generates the statement that reverts another, if that needs no knowledge of the previous schema.
 
-use crate::model::{Act, AlteredKind, ConstraintKind, TableAction, TablePart, quote};
+use crate::model::{StatementKind, AlteredKind, ConstraintKind, TableAction, TablePart, quote};
 
-/// Returns the statement that reverts `act`, or `None` if there is none or it would be slow.
-pub fn of(act: &Act) -> Option<String> {
-    Some(match act {
-        Act::CreateTable {
+/// Returns the statement that reverts `statement_kind`, or `None` if there is none or it would be slow.
+pub fn undo_statement(statement_kind: &StatementKind) -> Option<String> {
+    Some(match statement_kind {
+        StatementKind::CreateTable {
             table,
             if_not_exists: false,
             temporary: false,
             ..
         } => format!("DROP TABLE {table}"),
-        Act::CreateView {
+        StatementKind::CreateView {
             view,
             or_replace: false,
             if_not_exists: false,
@@ -25,14 +25,14 @@ pub fn of(act: &Act) -> Option<String> {
             };
             format!("DROP {kind} {view}")
         }
-        Act::CreateSequence {
+        StatementKind::CreateSequence {
             sequence,
             if_not_exists: false,
             ..
         } => format!("DROP SEQUENCE {sequence}"),
-        Act::CreateDomain { domain, .. } => format!("DROP DOMAIN {domain}"),
-        Act::CreateType { name, .. } => format!("DROP TYPE {name}"),
-        Act::AlterTable {
+        StatementKind::CreateDomain { domain, .. } => format!("DROP DOMAIN {domain}"),
+        StatementKind::CreateType { name, .. } => format!("DROP TYPE {name}"),
+        StatementKind::AlterTable {
             kind: AlteredKind::Table,
             table,
             only,
@@ -46,10 +46,10 @@ pub fn of(act: &Act) -> Option<String> {
                 },
             ] = parts.as_slice()
             {
-                let renamed = table.beside(to.clone());
+                let renamed = table.in_same_schema(to.clone());
                 return Some(format!("ALTER TABLE {renamed} RENAME TO {}", quote(&table.name)));
             }
-            let undone: Option<Vec<String>> = parts.iter().rev().map(part).collect();
+            let undone: Option<Vec<String>> = parts.iter().rev().map(undo_subcommand).collect();
             let undone: Vec<String> = undone?.into_iter().filter(|part| !part.is_empty()).collect();
             if undone.is_empty() {
                 // A validated constraint can stay validated, so there is nothing to revert.
@@ -58,13 +58,13 @@ pub fn of(act: &Act) -> Option<String> {
             let only = if *only { "ONLY " } else { "" };
             format!("ALTER TABLE {only}{table} {}", undone.join(", "))
         }
-        Act::Analyze { .. } | Act::Comment { .. } => "SELECT 1".to_owned(),
+        StatementKind::Analyze { .. } | StatementKind::Comment { .. } => "SELECT 1".to_owned(),
         _ => return None,
     })
 }
 
 /// Returns the subcommand that reverts `part`, or an empty string if nothing needs to be reverted.
-fn part(part: &TablePart) -> Option<String> {
+fn undo_subcommand(part: &TablePart) -> Option<String> {
     Some(match &part.action {
         TableAction::AddColumn {
             column,

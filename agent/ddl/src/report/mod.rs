@@ -1,30 +1,30 @@
 //! Formats lint results as text, JSON, GitHub annotations or SARIF.
 
-use crate::lint::{Judged, JudgedFile, Remark};
-use crate::model::{Act, Name};
+use crate::lint::{AnalyzedStatement, AnalyzedFile, Remark};
+use crate::model::{StatementKind, Name};
 use crate::rules;
 use crate::text::{NEWLINE, lines};
-use crate::verdict::Severity;
+use crate::analysis::Severity;
 use serde_json::{Map, Value, json};
 use std::fmt::Write;
 
 /// Returns the line and reason if the statement could not be parsed.
 #[must_use]
-pub fn unread(judged: &Judged) -> Option<(usize, &str)> {
-    match &judged.statement.act {
-        Act::Unread { line, reason } => Some((*line, reason)),
+pub fn parse_failure(analyzed: &AnalyzedStatement) -> Option<(usize, &str)> {
+    match &analyzed.statement.kind {
+        StatementKind::Unparsed { line, reason } => Some((*line, reason)),
         _ => None,
     }
 }
 
 /// Returns the file's remarks and one for each psql meta-command, sorted by line.
-fn remarks_of(file: &JudgedFile) -> Vec<Remark> {
+fn remarks_of(file: &AnalyzedFile) -> Vec<Remark> {
     let commands = file
         .statements
         .iter()
-        .filter_map(|judged| match &judged.statement.act {
-            Act::Meta(command) => Some(Remark {
-                line: judged.statement.line,
+        .filter_map(|analyzed| match &analyzed.statement.kind {
+            StatementKind::PsqlCommand(command) => Some(Remark {
+                line: analyzed.statement.line,
                 message: format!("{command} is a psql meta-command; the SQL that it runs was not checked"),
             }),
             _ => None,
@@ -36,7 +36,7 @@ fn remarks_of(file: &JudgedFile) -> Vec<Remark> {
 
 /// Formats the results as JSON. Each entry names its file.
 #[must_use]
-pub fn json(files: &[JudgedFile]) -> Value {
+pub fn json(files: &[AnalyzedFile]) -> Value {
     let mut statements = Vec::new();
     let mut unreadable = Vec::new();
     let mut remarks = Vec::new();
@@ -44,19 +44,19 @@ pub fn json(files: &[JudgedFile]) -> Value {
         for Remark { line, message } in remarks_of(file) {
             remarks.push(json!({"file": file.path, "line": line, "message": message}));
         }
-        for judged in &file.statements {
-            if let Some((line, reason)) = unread(judged) {
+        for analyzed in &file.statements {
+            if let Some((line, reason)) = parse_failure(analyzed) {
                 unreadable.push(json!({"file": file.path, "line": line, "reason": reason}));
                 continue;
             }
-            if matches!(judged.statement.act, Act::Meta(_)) {
+            if matches!(analyzed.statement.kind, StatementKind::PsqlCommand(_)) {
                 continue;
             }
-            let verdict = &judged.verdict;
+            let verdict = &analyzed.verdict;
             let locks: Map<String, Value> = verdict
                 .locks
                 .iter()
-                .map(|(name, mode)| (name.shown(), json!(mode.to_string())))
+                .map(|(name, mode)| (name.display_name(), json!(mode.to_string())))
                 .collect();
             let findings: Vec<Value> = verdict
                 .findings
@@ -66,14 +66,14 @@ pub fn json(files: &[JudgedFile]) -> Value {
                         "rule": finding.rule,
                         "severity": finding.severity,
                         "message": finding.message,
-                        "safe": finding.safe,
+                        "safe": finding.safe_sql,
                     })
                 })
                 .collect();
             statements.push(json!({
                 "file": file.path,
-                "line": judged.statement.line,
-                "sql": judged.statement.sql,
+                "line": analyzed.statement.line,
+                "sql": analyzed.statement.sql,
                 "locks": locks,
                 "rewrites": !verdict.rewrites.is_empty(),
                 "scans_under_lock": !verdict.scans.is_empty(),
@@ -86,42 +86,42 @@ pub fn json(files: &[JudgedFile]) -> Value {
 
 /// Formats the results as human-readable text.
 #[must_use]
-pub fn text(files: &[JudgedFile]) -> String {
+pub fn text(files: &[AnalyzedFile]) -> String {
     let mut out = String::new();
     for file in files {
         for Remark { line, message } in remarks_of(file) {
             // Writing into a String cannot fail.
             let _ = writeln!(out, "{}:{line}: note: {message}\n", file.path);
         }
-        for judged in &file.statements {
-            statement_text(&mut out, file, judged);
+        for analyzed in &file.statements {
+            statement_text(&mut out, file, analyzed);
         }
     }
     out
 }
 
 // Writing into a String cannot fail.
-fn statement_text(out: &mut String, file: &JudgedFile, judged: &Judged) {
-    if let Some((line, reason)) = unread(judged) {
+fn statement_text(out: &mut String, file: &AnalyzedFile, analyzed: &AnalyzedStatement) {
+    if let Some((line, reason)) = parse_failure(analyzed) {
         let _ = writeln!(out, "{}:{line}: not read: {reason}\n", file.path);
         return;
     }
-    let verdict = &judged.verdict;
+    let verdict = &analyzed.verdict;
     if verdict.findings.is_empty() {
         return;
     }
-    let first = judged.statement.sql.split(NEWLINE).next().unwrap_or_default();
-    let _ = writeln!(out, "{}:{}: {first}", file.path, judged.statement.line);
+    let first = analyzed.statement.sql.split(NEWLINE).next().unwrap_or_default();
+    let _ = writeln!(out, "{}:{}: {first}", file.path, analyzed.statement.line);
     let locks: Vec<String> = verdict
         .locks
         .iter()
-        .map(|(name, mode)| format!("{} {mode}", name.shown()))
+        .map(|(name, mode)| format!("{} {mode}", name.display_name()))
         .collect();
     if !locks.is_empty() {
         let _ = writeln!(out, "  locks: {}", locks.join(", "));
     }
     for (what, relations) in [("rewrites", &verdict.rewrites), ("scans", &verdict.scans)] {
-        let names: Vec<String> = relations.iter().map(Name::shown).collect();
+        let names: Vec<String> = relations.iter().map(Name::display_name).collect();
         if !names.is_empty() {
             let _ = writeln!(out, "  {what}: {}", names.join(", "));
         }
@@ -135,9 +135,9 @@ fn statement_text(out: &mut String, file: &JudgedFile, judged: &Judged) {
             finding.rule,
             finding.message
         );
-        if !finding.safe.is_empty() {
+        if !finding.safe_sql.is_empty() {
             let _ = writeln!(out, "    safer:");
-            for line in lines(&finding.safe).map(|line| line.trim_end_matches(NEWLINE)) {
+            for line in lines(&finding.safe_sql).map(|line| line.trim_end_matches(NEWLINE)) {
                 let _ = writeln!(out, "      {line}");
             }
         }
@@ -155,7 +155,7 @@ fn level(severity: Severity) -> &'static str {
 
 /// Formats the results as GitHub Actions annotations, for standard output.
 #[must_use]
-pub fn github(files: &[JudgedFile]) -> String {
+pub fn github(files: &[AnalyzedFile]) -> String {
     let mut out = String::new();
     for file in files {
         let path = escaped(&file.path).replace(':', "%3A").replace(',', "%2C");
@@ -166,26 +166,26 @@ pub fn github(files: &[JudgedFile]) -> String {
                 escaped(&message)
             );
         }
-        for judged in &file.statements {
-            if let Some((line, reason)) = unread(judged) {
+        for analyzed in &file.statements {
+            if let Some((line, reason)) = parse_failure(analyzed) {
                 let _ = writeln!(
                     out,
                     "::error file={path},line={line},title=not read::{}",
                     escaped(reason)
                 );
             }
-            for finding in &judged.verdict.findings {
+            for finding in &analyzed.verdict.findings {
                 let kind = match finding.severity {
                     Severity::Danger => "error",
                     Severity::Warning => "warning",
                     Severity::Advice => "notice",
                 };
                 let mut message = finding.message.clone();
-                if !finding.safe.is_empty() {
+                if !finding.safe_sql.is_empty() {
                     message.push_str("\nSafer:\n");
-                    message.push_str(&finding.safe);
+                    message.push_str(&finding.safe_sql);
                 }
-                let line = judged.statement.line;
+                let line = analyzed.statement.line;
                 let _ = writeln!(
                     out,
                     "::{kind} file={path},line={line},title={}::{}",
@@ -204,37 +204,37 @@ fn escaped(text: &str) -> String {
 
 /// Formats the results as SARIF 2.1.0, for code scanning.
 #[must_use]
-pub fn sarif(files: &[JudgedFile]) -> Value {
+pub fn sarif(files: &[AnalyzedFile]) -> Value {
     let level = |severity| match severity {
         Severity::Danger => "error",
         Severity::Warning => "warning",
         Severity::Advice => "note",
     };
-    let place = |path: &str, line: usize| json!([{"physicalLocation": {"artifactLocation": {"uri": path}, "region": {"startLine": line}}}]);
+    let location = |path: &str, line: usize| json!([{"physicalLocation": {"artifactLocation": {"uri": path}, "region": {"startLine": line}}}]);
     let mut results = Vec::new();
     for file in files {
         for Remark { line, message } in remarks_of(file) {
             results.push(json!({
-                "ruleId": "not-judged", "level": "note", "message": {"text": message}, "locations": place(&file.path, line),
+                "ruleId": "not-judged", "level": "note", "message": {"text": message}, "locations": location(&file.path, line),
             }));
         }
-        for judged in &file.statements {
-            if let Some((line, reason)) = unread(judged) {
+        for analyzed in &file.statements {
+            if let Some((line, reason)) = parse_failure(analyzed) {
                 results.push(json!({
-                    "ruleId": "unread", "level": "error", "message": {"text": reason}, "locations": place(&file.path, line),
+                    "ruleId": "unread", "level": "error", "message": {"text": reason}, "locations": location(&file.path, line),
                 }));
             }
-            for finding in &judged.verdict.findings {
+            for finding in &analyzed.verdict.findings {
                 results.push(json!({
                     "ruleId": finding.rule,
                     "level": level(finding.severity),
                     "message": {"text": finding.message},
-                    "locations": place(&file.path, judged.statement.line),
+                    "locations": location(&file.path, analyzed.statement.line),
                 }));
             }
         }
     }
-    let mut known: Vec<Value> = rules::RULES
+    let mut rule_descriptors: Vec<Value> = rules::RULES
         .iter()
         .map(|rule| {
             json!({
@@ -250,13 +250,13 @@ pub fn sarif(files: &[JudgedFile]) -> Value {
             "SQL that was not checked: psql meta-commands and down migrations",
         ),
     ] {
-        known.push(json!({"id": id, "name": id, "shortDescription": {"text": what}}));
+        rule_descriptors.push(json!({"id": id, "name": id, "shortDescription": {"text": what}}));
     }
     json!({
         "$schema": "https://json.schemastore.org/sarif-2.1.0.json",
         "version": "2.1.0",
         "runs": [{
-            "tool": {"driver": {"name": "pgctl ddl lint", "rules": known}},
+            "tool": {"driver": {"name": "pgctl ddl lint", "rules": rule_descriptors}},
             "results": results,
         }],
     })

@@ -1,7 +1,7 @@
 //! Lint rules for constraints.
 
 use super::Rule;
-use crate::verdict::Severity;
+use crate::analysis::Severity;
 
 pub(super) const RULES: &[Rule] = &[
     Rule {

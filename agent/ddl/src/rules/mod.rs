@@ -2,14 +2,14 @@
 
 mod columns;
 mod constraints;
-mod felt;
+mod impact;
 mod others;
 mod reference;
 
-pub use felt::felt;
+pub use impact::user_impact;
 pub use reference::reference;
 
-use crate::verdict::Severity;
+use crate::analysis::Severity;
 use std::sync::LazyLock;
 
 /// A lint rule.

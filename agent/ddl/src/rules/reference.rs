@@ -1,7 +1,7 @@
 //! Generates the rule reference in `docs/ddl-rules.md`.
 
 use super::RULES;
-use crate::verdict::Severity;
+use crate::analysis::Severity;
 use std::fmt::Write;
 
 const HEAD: &str = "\

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encodings() {
+    fn decodes_utf8_and_utf16_and_rejects_other_input() {
         let utf16 = |order: fn(u16) -> [u8; 2], mark: [u8; 2]| -> Vec<u8> {
             mark.into_iter()
                 .chain("SELECT 'ü';".encode_utf16().flat_map(order))

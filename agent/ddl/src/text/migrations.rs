@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 
 /// Comments, in lowercase and without `--`, that start a down migration section.
-const BACK: [&str; 7] = [
+const DOWN_MARKERS: [&str; 7] = [
     "+goose down",
     "migrate:down",
     "+migrate down",
@@ -16,7 +16,7 @@ const BACK: [&str; 7] = [
     "create above / drop below",
 ];
 /// Comments that start an up migration section.
-const FORWARD: [&str; 5] = [
+const UP_MARKERS: [&str; 5] = [
     "+goose up",
     "migrate:up",
     "+migrate up",
@@ -24,25 +24,25 @@ const FORWARD: [&str; 5] = [
     "==== up ====",
 ];
 /// Words that identify a down migration in a file or directory name.
-const BACK_NAMES: [&str; 4] = ["down", "undo", "rollback", "revert"];
+const DOWN_NAMES: [&str; 4] = ["down", "undo", "rollback", "revert"];
 
 /// Returns the script without its down migration sections, and the 1-based lines at which they start. Removed text is
 /// replaced with spaces, so offsets and line numbers are preserved.
 #[must_use]
-pub fn forward(script: &str) -> (Cow<'_, str>, Vec<usize>) {
+pub fn strip_down_sections(script: &str) -> (Cow<'_, str>, Vec<usize>) {
     let mut kept = String::new();
-    let mut marks = Vec::new();
-    let mut back = false;
+    let mut down_lines = Vec::new();
+    let mut in_down_section = false;
     for (number, line) in lines(script).enumerate() {
-        if is_mark(line, &BACK) {
-            if !back {
-                marks.push(number + 1);
+        if is_marker(line, &DOWN_MARKERS) {
+            if !in_down_section {
+                down_lines.push(number + 1);
             }
-            back = true;
-        } else if is_mark(line, &FORWARD) {
-            back = false;
+            in_down_section = true;
+        } else if is_marker(line, &UP_MARKERS) {
+            in_down_section = false;
         }
-        if back {
+        if in_down_section {
             kept.extend(
                 line.bytes()
                     .map(char::from)
@@ -52,14 +52,14 @@ pub fn forward(script: &str) -> (Cow<'_, str>, Vec<usize>) {
             kept.push_str(line);
         }
     }
-    if marks.is_empty() {
-        (Cow::Borrowed(script), marks)
+    if down_lines.is_empty() {
+        (Cow::Borrowed(script), down_lines)
     } else {
-        (Cow::Owned(kept), marks)
+        (Cow::Owned(kept), down_lines)
     }
 }
 
-fn is_mark(line: &str, marks: &[&str]) -> bool {
+fn is_marker(line: &str, marks: &[&str]) -> bool {
     let Some(comment) = line.trim_start().strip_prefix("--") else {
         return false;
     };
@@ -75,24 +75,24 @@ fn is_mark(line: &str, marks: &[&str]) -> bool {
 
 /// Returns whether a file or directory name denotes a down migration.
 ///
-/// `is_beside` reports whether a name exists in the same directory. `x_down.sql` counts only if `x_up.sql` or `x.sql`
+/// `has_sibling` reports whether a name exists in the same directory. `x_down.sql` counts only if `x_up.sql` or `x.sql`
 /// exists, because the name could be an ordinary one such as `shut_down.sql`.
 #[must_use]
-pub fn takes_back(name: &str, is_beside: impl Fn(&str) -> bool) -> bool {
+pub fn is_down_migration(name: &str, has_sibling: impl Fn(&str) -> bool) -> bool {
     let stem = stem(name);
     let lower = stem.to_ascii_lowercase();
-    if BACK_NAMES.contains(&lower.rsplit('.').next().unwrap_or_default()) {
+    if DOWN_NAMES.contains(&lower.rsplit('.').next().unwrap_or_default()) {
         return true;
     }
     let undo = stem.strip_prefix('U').unwrap_or_default();
     if undo.starts_with(|c: char| c.is_ascii_digit()) && undo.contains("__") {
         return true;
     }
-    ["_down", "-down"].iter().any(|back| {
-        let (there, extension) = (stem.len().saturating_sub(back.len()), &name[stem.len()..]);
-        lower.ends_with(back)
-            && (is_beside(&format!("{}{}up{extension}", &stem[..there], &back[..1]))
-                || is_beside(&format!("{}{extension}", &stem[..there])))
+    ["_down", "-down"].iter().any(|suffix| {
+        let (base_len, extension) = (stem.len().saturating_sub(suffix.len()), &name[stem.len()..]);
+        lower.ends_with(suffix)
+            && (has_sibling(&format!("{}{}up{extension}", &stem[..base_len], &suffix[..1]))
+                || has_sibling(&format!("{}{extension}", &stem[..base_len])))
     })
 }
 
@@ -107,8 +107,8 @@ fn stem(name: &str) -> &str {
 /// repeatable migrations (`R__views`) come last.
 #[must_use]
 pub fn order(left: &str, right: &str) -> Ordering {
-    Place::of(left)
-        .cmp(&Place::of(right))
+    SortKey::parse(left)
+        .cmp(&SortKey::parse(right))
         .then_with(|| left.cmp(right))
 }
 
@@ -140,7 +140,7 @@ pub fn sqitch_order(plan: &str) -> Vec<String> {
 type Number<'a> = (usize, Cow<'a, str>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Place<'a> {
+struct SortKey<'a> {
     repeatable: bool,
     prefix: &'a str,
     version: Vec<Number<'a>>,
@@ -148,19 +148,19 @@ struct Place<'a> {
     rest: Vec<(&'a str, Number<'a>)>,
 }
 
-impl<'a> Place<'a> {
-    fn of(name: &'a str) -> Place<'a> {
-        let (prefix, mut rest) = text(stem(name));
+impl<'a> SortKey<'a> {
+    fn parse(name: &'a str) -> SortKey<'a> {
+        let (prefix, mut rest) = split_text(stem(name));
         let mut version = Vec::new();
-        if let Some((day, behind)) = diesel(rest) {
+        if let Some((day, after)) = split_diesel_timestamp(rest) {
             version.push((day.len(), Cow::Owned(day)));
-            rest = behind;
+            rest = after;
         }
         while rest.starts_with(|c: char| c.is_ascii_digit()) {
-            let (number, behind) = digits(rest);
+            let (number, after) = split_digits(rest);
             version.push(number);
-            rest = behind;
-            let next = behind.strip_prefix(['.', '_', '-']).unwrap_or_default();
+            rest = after;
+            let next = after.strip_prefix(['.', '_', '-']).unwrap_or_default();
             let part = next.trim_start_matches(|c: char| c.is_ascii_digit());
             // In `1_2fa`, the 2 is part of a word, not of the version.
             if part.len() == next.len() || part.starts_with(char::is_alphanumeric) {
@@ -170,12 +170,12 @@ impl<'a> Place<'a> {
         }
         let mut parts = Vec::new();
         while !rest.is_empty() {
-            let (word, behind) = text(rest);
-            let (number, behind) = digits(behind);
+            let (word, after) = split_text(rest);
+            let (number, after) = split_digits(after);
             parts.push((word, number));
-            rest = behind;
+            rest = after;
         }
-        Place {
+        SortKey {
             repeatable: name.starts_with("R__"),
             prefix,
             version,
@@ -185,9 +185,9 @@ impl<'a> Place<'a> {
 }
 
 /// Parses a leading Diesel timestamp. `2017-08-31-230457` becomes `20170831230457`. Also returns the rest of the name.
-fn diesel(name: &str) -> Option<(String, &str)> {
+fn split_diesel_timestamp(name: &str) -> Option<(String, &str)> {
     const LENGTH: usize = "2017-08-31-230457".len();
-    let (stamp, behind) = name.split_at_checked(LENGTH)?;
+    let (stamp, after) = name.split_at_checked(LENGTH)?;
     let dashes = [4, 7, 10];
     let fits = stamp.bytes().enumerate().all(|(at, byte)| {
         if dashes.contains(&at) {
@@ -196,15 +196,15 @@ fn diesel(name: &str) -> Option<(String, &str)> {
             byte.is_ascii_digit()
         }
     });
-    let ends = behind.starts_with(['_', '-']) || behind.is_empty();
-    (fits && ends).then(|| (stamp.replace('-', ""), behind.trim_start_matches('-')))
+    let ends = after.starts_with(['_', '-']) || after.is_empty();
+    (fits && ends).then(|| (stamp.replace('-', ""), after.trim_start_matches('-')))
 }
 
-fn text(from: &str) -> (&str, &str) {
+fn split_text(from: &str) -> (&str, &str) {
     from.split_at(from.find(|c: char| c.is_ascii_digit()).unwrap_or(from.len()))
 }
 
-fn digits(from: &str) -> (Number<'_>, &str) {
+fn split_digits(from: &str) -> (Number<'_>, &str) {
     let end = from.find(|c: char| !c.is_ascii_digit()).unwrap_or(from.len());
     let number = from[..end].trim_start_matches('0');
     ((number.len(), Cow::Borrowed(number)), &from[end..])
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn migrations_are_in_the_order_in_which_their_tools_run_them() {
+    fn sorts_migrations_in_execution_order() {
         for sorted in [
             vec!["V1__a.sql", "V2__a.sql", "V10__b.sql"],
             vec![
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_of_sqitch_has_the_order_of_its_scripts() {
+    fn orders_scripts_by_sqitch_plan() {
         let plan = "%syntax-version=1.0.0\n%project=x\n\nusers 2020-01-01T00:00:00Z A <a@b> # users\n\
                     app/flips [users @v0] 2020-01-02T00:00:00Z A <a@b>\n@v1 2020-01-03T00:00:00Z A <a@b>\n\n\
                     users [users@v1] 2020-01-04T00:00:00Z A <a@b> # again\n";
@@ -258,8 +258,8 @@ mod tests {
     }
 
     #[test]
-    fn the_way_back_is_known_by_its_name() {
-        for (name, beside, expected) in [
+    fn recognizes_down_migrations_by_name() {
+        for (name, sibling, expected) in [
             ("down.sql", "", true),
             ("001_a.down.sql", "", true),
             ("001_a.DOWN.SQL", "", true),
@@ -275,12 +275,12 @@ mod tests {
             ("markdown.sql", "", false),
             ("003_drop_undo.log.sql", "", false),
         ] {
-            assert_eq!(takes_back(name, |other| other == beside), expected, "{name}");
+            assert_eq!(is_down_migration(name, |other| other == sibling), expected, "{name}");
         }
     }
 
     #[test]
-    fn the_way_back_in_a_file_is_blank_and_the_rest_stays_in_its_place() {
+    fn blanks_down_sections_and_preserves_offsets() {
         for (script, expected, marks) in [
             (
                 "-- +goose Up\nSELECT 1;\n-- +goose Down\nDROP TABLE ü;\n",
@@ -299,7 +299,7 @@ mod tests {
             ("A;\n-- Down Migration\nX", "A;", vec![2]),
             ("-- we go down\nX;", "-- we go down\nX;", vec![]),
         ] {
-            let (kept, lines) = forward(script);
+            let (kept, lines) = strip_down_sections(script);
             assert_eq!((kept.trim(), lines), (expected, marks), "{script}");
             let line_ends = |text: &str| text.match_indices('\n').map(|(at, _)| at).collect::<Vec<_>>();
             assert_eq!((kept.len(), line_ends(&kept)), (script.len(), line_ends(script)));

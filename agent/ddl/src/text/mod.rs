@@ -3,12 +3,12 @@
 mod decode;
 mod lines;
 mod migrations;
-mod runners;
+mod migration_tools;
 mod split;
 
 pub use decode::{BYTES_MAX, Unreadable, decode};
 pub use lines::lines;
 pub(crate) use lines::{NEWLINE, line_breaks, line_ending};
-pub use migrations::{forward, order, sqitch_order, takes_back};
-pub use runners::{Holds, Runner, runner};
-pub use split::{Comment, Piece, PieceKind, split};
+pub use migrations::{strip_down_sections, order, sqitch_order, is_down_migration};
+pub use migration_tools::{TransactionMode, MigrationTool, detect_tool};
+pub use split::{Comment, Segment, SegmentKind, split};

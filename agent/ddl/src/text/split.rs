@@ -4,7 +4,7 @@ use super::{NEWLINE, line_breaks, lines};
 
 /// One statement or psql meta-command of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Piece<'a> {
+pub struct Segment<'a> {
     /// The 1-based line of the first token.
     pub line: usize,
     /// The byte offset in the script.
@@ -13,18 +13,18 @@ pub struct Piece<'a> {
     pub end: usize,
     /// The text without the semicolon.
     pub text: &'a str,
-    pub kind: PieceKind,
+    pub kind: SegmentKind,
     /// The comments before the statement, inside it, and after it on its last line.
     pub comments: Vec<Comment<'a>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PieceKind {
+pub enum SegmentKind {
     Sql,
     /// A psql meta-command, such as `\i`, `\connect` or `\gexec`.
-    Meta,
+    PsqlCommand,
     /// An unterminated string, identifier or comment, with a description of which.
-    Unended(&'static str),
+    Unterminated(&'static str),
 }
 
 /// A comment without its delimiters.
@@ -36,12 +36,12 @@ pub struct Comment<'a> {
 
 /// Splits `script` into statements. The data rows after `COPY ... FROM STDIN` are skipped.
 #[must_use]
-pub fn split(script: &str) -> Vec<Piece<'_>> {
+pub fn split(script: &str) -> Vec<Segment<'_>> {
     Splitter {
         script,
         at: 0,
         line: 1,
-        pieces: Vec::new(),
+        segments: Vec::new(),
         comments: Vec::new(),
     }
     .run()
@@ -51,19 +51,19 @@ struct Splitter<'a> {
     script: &'a str,
     at: usize,
     line: usize,
-    pieces: Vec<Piece<'a>>,
+    segments: Vec<Segment<'a>>,
     comments: Vec<Comment<'a>>,
 }
 
 /// The state of the statement that is being scanned.
 #[derive(Default)]
-struct Reading {
+struct OpenStatement {
     start: usize,
     line: usize,
     parens: usize,
     /// The first four words, which psql uses to detect function definitions with a `BEGIN ATOMIC` body.
     words: Vec<String>,
-    begins: usize,
+    block_depth: usize,
     copy_words: Vec<String>,
 }
 
@@ -77,7 +77,7 @@ impl<'a> Splitter<'a> {
     }
 
     /// Advances to offset `to`, counting lines.
-    fn go(&mut self, to: usize) {
+    fn advance_to(&mut self, to: usize) {
         let to = to.min(self.script.len());
         self.line += line_breaks(self.script.as_bytes(), self.at..to);
         self.at = to;
@@ -89,60 +89,60 @@ impl<'a> Splitter<'a> {
             .map_or(self.script.len(), |end| self.at + end)
     }
 
-    fn run(mut self) -> Vec<Piece<'a>> {
-        let mut reading: Option<Reading> = None;
+    fn run(mut self) -> Vec<Segment<'a>> {
+        let mut current: Option<OpenStatement> = None;
         while self.at < self.script.len() {
             let byte = self.byte(0);
             if is_space(char::from(byte)) {
-                self.go(self.at + 1);
+                self.advance_to(self.at + 1);
                 continue;
             }
             if byte == b'-' && self.byte(1) == b'-' {
                 let end = self.line_end();
-                self.comment(self.at + 2, end, reading.is_some());
-                self.go(end);
+                self.comment(self.at + 2, end, current.is_some());
+                self.advance_to(end);
                 continue;
             }
             if byte == b'/' && self.byte(1) == b'*' {
                 match self.block_comment() {
                     Some(end) => {
-                        self.comment(self.at + 2, end - 2, reading.is_some());
-                        self.go(end);
+                        self.comment(self.at + 2, end - 2, current.is_some());
+                        self.advance_to(end);
                     }
-                    None => return self.unended("comment", reading),
+                    None => return self.unterminated("comment", current),
                 }
                 continue;
             }
             if byte == b'\\' {
-                if let Some(done) = reading.take() {
+                if let Some(done) = current.take() {
                     self.finish(done, self.at, self.at);
                 }
                 self.meta();
                 continue;
             }
             if byte == b';' {
-                match reading.take() {
-                    Some(open) if open.parens > 0 || open.begins > 0 => {
-                        self.go(self.at + 1);
-                        reading = Some(open);
+                match current.take() {
+                    Some(open) if open.parens > 0 || open.block_depth > 0 => {
+                        self.advance_to(self.at + 1);
+                        current = Some(open);
                     }
                     Some(done) => {
                         let end = self.at;
-                        self.go(end + 1);
+                        self.advance_to(end + 1);
                         let copies = copies_from_stdin(&done.copy_words);
                         self.finish(done, end, end + 1);
                         if copies {
                             self.skip_rows();
                         }
                     }
-                    None => self.go(self.at + 1),
+                    None => self.advance_to(self.at + 1),
                 }
                 continue;
             }
-            let open = reading.get_or_insert_with(|| Reading {
+            let open = current.get_or_insert_with(|| OpenStatement {
                 start: self.at,
                 line: self.line,
-                ..Reading::default()
+                ..OpenStatement::default()
             });
             match byte {
                 b'(' => open.parens += 1,
@@ -150,17 +150,17 @@ impl<'a> Splitter<'a> {
                 _ => {}
             }
             let end = match byte {
-                b'\'' => match quoted(self.rest(), b'\'', self.escapes()) {
+                b'\'' => match quoted_len(self.rest(), b'\'', self.escapes()) {
                     Some(length) => self.at + length,
-                    None => return self.unended("quoted string", reading),
+                    None => return self.unterminated("quoted string", current),
                 },
-                b'"' => match quoted(self.rest(), b'"', false) {
+                b'"' => match quoted_len(self.rest(), b'"', false) {
                     Some(length) => self.at + length,
-                    None => return self.unended("quoted identifier", reading),
+                    None => return self.unterminated("quoted identifier", current),
                 },
                 b'$' if !self.word_before() => match dollar_quoted(self.rest()) {
-                    Dollar::Quotation(length) => self.at + length,
-                    Dollar::Unended => return self.unended("dollar-quoted string", reading),
+                    Dollar::Quoted(length) => self.at + length,
+                    Dollar::Unterminated => return self.unterminated("dollar-quoted string", current),
                     Dollar::None => self.at + 1,
                 },
                 byte if is_word(byte) => {
@@ -169,18 +169,18 @@ impl<'a> Splitter<'a> {
                         .bytes()
                         .take_while(|byte| is_word(*byte) || *byte == b'$')
                         .count();
-                    word(open, &self.rest()[..length]);
+                    track_word(open, &self.rest()[..length]);
                     self.at + length
                 }
                 _ => self.at + 1,
             };
-            self.go(end);
+            self.advance_to(end);
         }
-        if let Some(last) = reading {
+        if let Some(last) = current {
             let end = self.script.len();
             self.finish(last, end, end);
         }
-        self.pieces
+        self.segments
     }
 
     /// Returns whether the string that starts here is an `E'...'` string, with backslash escapes.
@@ -202,7 +202,7 @@ impl<'a> Splitter<'a> {
         // A comment on the same line as the end of a statement belongs to that statement.
         if !inside
             && self.comments.is_empty()
-            && let Some(last) = self.pieces.last_mut()
+            && let Some(last) = self.segments.last_mut()
             && !self.script[last.end.min(self.at)..self.at].contains(NEWLINE)
         {
             last.comments.push(comment);
@@ -233,29 +233,29 @@ impl<'a> Splitter<'a> {
         None
     }
 
-    fn finish(&mut self, reading: Reading, text_end: usize, end: usize) {
-        let text = self.script[reading.start..text_end].trim_end_matches(is_space);
-        self.pieces.push(Piece {
-            line: reading.line,
-            start: reading.start,
+    fn finish(&mut self, current: OpenStatement, text_end: usize, end: usize) {
+        let text = self.script[current.start..text_end].trim_end_matches(is_space);
+        self.segments.push(Segment {
+            line: current.line,
+            start: current.start,
             end,
             text,
-            kind: PieceKind::Sql,
+            kind: SegmentKind::Sql,
             comments: std::mem::take(&mut self.comments),
         });
     }
 
     fn meta(&mut self) {
         let (start, line, end) = (self.at, self.line, self.line_end());
-        self.pieces.push(Piece {
+        self.segments.push(Segment {
             line,
             start,
             end,
             text: self.script[start..end].trim_end(),
-            kind: PieceKind::Meta,
+            kind: SegmentKind::PsqlCommand,
             comments: std::mem::take(&mut self.comments),
         });
-        self.go(end);
+        self.advance_to(end);
         let command = self.script[start..end].to_ascii_lowercase();
         let words: Vec<String> = command
             .split([' ', '\t', ';'])
@@ -269,28 +269,28 @@ impl<'a> Splitter<'a> {
 
     /// Skips the data rows of a COPY, which end with `\.` on its own line.
     fn skip_rows(&mut self) {
-        self.go(self.line_end());
+        self.advance_to(self.line_end());
         for row in lines(self.rest()) {
             if row.trim_end() == "\\." {
-                self.go(self.line_end());
+                self.advance_to(self.line_end());
                 break;
             }
-            self.go(self.at + row.len());
+            self.advance_to(self.at + row.len());
         }
     }
 
-    fn unended(mut self, what: &'static str, reading: Option<Reading>) -> Vec<Piece<'a>> {
+    fn unterminated(mut self, what: &'static str, current: Option<OpenStatement>) -> Vec<Segment<'a>> {
         let line = self.line;
-        let start = reading.map_or(self.at, |reading| reading.start);
-        self.pieces.push(Piece {
+        let start = current.map_or(self.at, |current| current.start);
+        self.segments.push(Segment {
             line,
             start,
             end: self.script.len(),
             text: self.script[start..].trim_end(),
-            kind: PieceKind::Unended(what),
+            kind: SegmentKind::Unterminated(what),
             comments: std::mem::take(&mut self.comments),
         });
-        self.pieces
+        self.segments
     }
 }
 
@@ -305,29 +305,29 @@ fn is_word(byte: u8) -> bool {
 
 /// Records a word to determine where the statement ends. Like psql, it counts `BEGIN`, `CASE` and `END` in function
 /// bodies.
-fn word(reading: &mut Reading, word: &str) {
+fn track_word(current: &mut OpenStatement, word: &str) {
     let word = word.to_ascii_lowercase();
-    let makes_function = {
-        let words: Vec<&str> = reading.words.iter().map(String::as_str).collect();
+    let creates_function = {
+        let words: Vec<&str> = current.words.iter().map(String::as_str).collect();
         matches!(
             words.as_slice(),
             ["create", "function" | "procedure", ..]
                 | ["create", "or", "replace", "function" | "procedure", ..]
         )
     };
-    if makes_function && reading.parens == 0 {
+    if creates_function && current.parens == 0 {
         match word.as_str() {
-            "begin" => reading.begins += 1,
-            "case" if reading.begins > 0 => reading.begins += 1,
-            "end" => reading.begins = reading.begins.saturating_sub(1),
+            "begin" => current.block_depth += 1,
+            "case" if current.block_depth > 0 => current.block_depth += 1,
+            "end" => current.block_depth = current.block_depth.saturating_sub(1),
             _ => {}
         }
     }
-    if reading.words.len() < 4 {
-        reading.words.push(word.clone());
+    if current.words.len() < 4 {
+        current.words.push(word.clone());
     }
-    if reading.words.first().is_some_and(|first| first == "copy") && reading.parens == 0 {
-        reading.copy_words.push(word);
+    if current.words.first().is_some_and(|first| first == "copy") && current.parens == 0 {
+        current.copy_words.push(word);
     }
 }
 
@@ -338,7 +338,7 @@ fn copies_from_stdin(words: &[String]) -> bool {
 }
 
 /// Returns the length of the quoted token at the start of `text`, or `None` if it is unterminated.
-fn quoted(text: &str, quote: u8, escapes: bool) -> Option<usize> {
+fn quoted_len(text: &str, quote: u8, escapes: bool) -> Option<usize> {
     let bytes = text.as_bytes();
     let mut at = 1;
     while at < bytes.len() {
@@ -356,8 +356,8 @@ fn quoted(text: &str, quote: u8, escapes: bool) -> Option<usize> {
 }
 
 enum Dollar {
-    Quotation(usize),
-    Unended,
+    Quoted(usize),
+    Unterminated,
     None,
 }
 
@@ -370,7 +370,7 @@ fn dollar_quoted(text: &str) -> Dollar {
         return Dollar::None;
     }
     match text[tag.len()..].find(tag) {
-        Some(end) => Dollar::Quotation(tag.len() + end + tag.len()),
-        None => Dollar::Unended,
+        Some(end) => Dollar::Quoted(tag.len() + end + tag.len()),
+        None => Dollar::Unterminated,
     }
 }

@@ -4,7 +4,7 @@ const T: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b text);";
 const V: &str = "CREATE TABLE t (id int PRIMARY KEY, v varchar(10), n numeric(10,2), s timestamp(3), c char(5), j json, i int[], k varchar(3)[]);";
 
 /// (name, setup, statement).
-pub const MORE: &[(&str, &str, &str)] = &[
+pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
     (
         "varchar longer",
         V,

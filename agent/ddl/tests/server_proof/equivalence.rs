@@ -3,7 +3,7 @@
 
 use crate::on_each_version;
 use crate::server::{Server, rows};
-use ddl::lint::{Judged, Options, fixed, lint, schema};
+use ddl::lint::{AnalyzedStatement, Options, apply_fixes, lint, schema};
 use ddl::text::split;
 use tokio_postgres::Client;
 
@@ -58,20 +58,20 @@ INSERT INTO public.r VALUES ('2025-01-01', 1);
 
 /// The expected handling of a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum ExpectedFix {
     /// `--fix` replaces the statement.
     Replaced,
     /// The statement stays unchanged, and the finding explains why.
-    Left,
+    Unchanged,
     /// `--fix` leaves the statement unchanged, and the SQL that this rule suggests is equivalent.
-    Told(&'static str),
+    Suggested(&'static str),
     /// `--fix` replaces the statement from this version on. On older versions, the rule only suggests SQL.
     ReplacedSince(u16, &'static str),
 }
-use Fate::{Left, Replaced, ReplacedSince, Told};
+use ExpectedFix::{Unchanged, Replaced, ReplacedSince, Suggested};
 
 /// Scripts, grouped by the expected handling of their last statement and by the minimum server version.
-const SCRIPTS: &[(Fate, u16, &[&str])] = &[
+const SCRIPTS: &[(ExpectedFix, u16, &[&str])] = &[
     // Names: quoted, reserved, with spaces; schemas and search paths.
     (
         Replaced,
@@ -113,12 +113,12 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
     ),
     (Replaced, 15, &["ALTER TABLE t ADD UNIQUE NULLS NOT DISTINCT (a)"]),
     (
-        Left,
+        Unchanged,
         18,
         &["ALTER TABLE t ADD CONSTRAINT u3 UNIQUE (s, r WITHOUT OVERLAPS)"],
     ),
     (
-        Left,
+        Unchanged,
         13,
         &[
             "ALTER TABLE ONLY parent ALTER a SET NOT NULL",
@@ -138,7 +138,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
             "ALTER TABLE t RENAME COLUMN a TO x; ALTER TABLE t ADD UNIQUE (x)",
         ],
     ),
-    (Left, 13, &["ALTER TABLE t ADD COLUMN c int, ADD UNIQUE (c)"]),
+    (Unchanged, 13, &["ALTER TABLE t ADD COLUMN c int, ADD UNIQUE (c)"]),
     // Generated names must match the server's.
     (
         Replaced,
@@ -160,16 +160,16 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
         ],
     ),
     (
-        Told("H41"),
+        Suggested("H41"),
         13,
         &[
             "ALTER TABLE m ADD UNIQUE (id, a)",
             "ALTER TABLE m ADD CONSTRAINT \"M key\" PRIMARY KEY (id, a)",
         ],
     ),
-    (Told("H48"), 13, &["DROP INDEX m_a"]),
+    (Suggested("H48"), 13, &["DROP INDEX m_a"]),
     (
-        Told("H45"),
+        Suggested("H45"),
         13,
         &[
             "CREATE INDEX m_both ON m (id, (a + 1)) WHERE a > 0",
@@ -182,7 +182,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
         &["ALTER TABLE m ADD CONSTRAINT mf FOREIGN KEY (a) REFERENCES orgs"],
     ),
     // Restrictions and variants of CONCURRENTLY.
-    (Told("H48"), 13, &["DROP INDEX t_a CASCADE"]),
+    (Suggested("H48"), 13, &["DROP INDEX t_a CASCADE"]),
     (
         Replaced,
         13,
@@ -198,26 +198,26 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
     ),
     // SQL that is only suggested in a finding.
     (
-        Told("H07"),
+        Suggested("H07"),
         13,
         &["ALTER TABLE t ADD COLUMN k int NOT NULL DEFAULT 1 CHECK (k >= 0) REFERENCES orgs"],
     ),
     (
-        Told("H10"),
+        Suggested("H10"),
         13,
         &[
             "ALTER TABLE t ADD COLUMN \"K l\" int DEFAULT 1 CONSTRAINT \"F g\" REFERENCES orgs ON DELETE CASCADE",
         ],
     ),
     (
-        Told("H08"),
+        Suggested("H08"),
         13,
         &["ALTER TABLE t ADD COLUMN k text COLLATE \"C\" CONSTRAINT \"U v\" UNIQUE"],
     ),
-    (Told("H26"), 13, &["ALTER TABLE t ALTER b TYPE varchar(20)"]),
-    (Told("H28"), 13, &["ALTER TABLE t ALTER b TYPE text"]),
+    (Suggested("H26"), 13, &["ALTER TABLE t ALTER b TYPE varchar(20)"]),
+    (Suggested("H28"), 13, &["ALTER TABLE t ALTER b TYPE text"]),
     (
-        Told("H29"),
+        Suggested("H29"),
         13,
         &[
             "ALTER TABLE coded ALTER \"of\" TYPE varchar(10)",
@@ -225,7 +225,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
         ],
     ),
     (
-        Told("H40"),
+        Suggested("H40"),
         18,
         &[
             "ALTER TABLE refers ADD COLUMN o int REFERENCES orgs NOT ENFORCED; ALTER TABLE refers ALTER CONSTRAINT refers_o_fkey ENFORCED",
@@ -233,7 +233,7 @@ const SCRIPTS: &[(Fate, u16, &[&str])] = &[
     ),
     // Partition bounds.
     (
-        Told("H56"),
+        Suggested("H56"),
         13,
         &[
             "ALTER TABLE l ATTACH PARTITION l1 FOR VALUES IN (1, NULL)",
@@ -257,20 +257,20 @@ const SNAPSHOT: [&str; 3] = [
 ];
 
 /// Runs a script on a fresh copy of the setup, and returns the resulting schema.
-async fn after(server: &Server, client: &Client, script: &str) -> Result<Vec<String>, String> {
-    let anew =
+async fn schema_after(server: &Server, client: &Client, script: &str) -> Result<Vec<String>, String> {
+    let reset_sql =
         format!("DROP SCHEMA IF EXISTS app CASCADE; DROP SCHEMA IF EXISTS \"My Schema\" CASCADE; {SETUP}");
     server
-        .prepare(client, &anew)
+        .prepare(client, &reset_sql)
         .await
         .map_err(|error| format!("the setup: {error:?}"))?;
     let mut ran = Ok(());
-    for piece in split(script) {
-        if let Err(error) = client.batch_execute(piece.text).await {
+    for segment in split(script) {
+        if let Err(error) = client.batch_execute(segment.text).await {
             let why = error
                 .as_db_error()
                 .map_or_else(|| error.to_string(), ToString::to_string);
-            ran = Err(format!("{}: {why}", piece.text));
+            ran = Err(format!("{}: {why}", segment.text));
             break;
         }
     }
@@ -279,63 +279,63 @@ async fn after(server: &Server, client: &Client, script: &str) -> Result<Vec<Str
         .batch_execute("RESET ALL; SET search_path = ''")
         .await
         .expect("settings as they were");
-    let mut said = Vec::new();
+    let mut snapshot = Vec::new();
     for sql in SNAPSHOT {
         let found = rows(client, sql).await.expect("a snapshot");
-        said.extend(found.iter().map(|row| row.join(" | ")));
+        snapshot.extend(found.iter().map(|row| row.join(" | ")));
     }
     client
         .batch_execute("RESET ALL")
         .await
         .expect("settings as they were");
-    ran.map(|()| said)
+    ran.map(|()| snapshot)
 }
 
 /// Returns the safer form of the script, after checking that it was handled as expected.
-fn safer(version: u16, sql: &str, fate: Fate) -> Result<String, String> {
+fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> Result<String, String> {
     let options = Options {
         pg: version,
         ..Options::default()
     };
-    let judged =
+    let analyzed =
         |text: &str| lint(&[("x.sql".to_owned(), text.to_owned())], schema(SETUP), &options).remove(0);
-    let file = judged(sql);
-    let (text, count) = fixed(sql, &file);
-    let fate = match fate {
+    let file = analyzed(sql);
+    let (text, count) = apply_fixes(sql, &file);
+    let expected_fix = match expected_fix {
         ReplacedSince(since, _) if version >= since => Replaced,
-        ReplacedSince(_, rule) => Told(rule),
+        ReplacedSince(_, rule) => Suggested(rule),
         other => other,
     };
-    let findings = || file.statements.iter().flat_map(|judged| &judged.verdict.findings);
-    match fate {
+    let findings = || file.statements.iter().flat_map(|analyzed| &analyzed.verdict.findings);
+    match expected_fix {
         Replaced if count == 0 => Err(format!("not replaced: {:?}", findings().collect::<Vec<_>>())),
-        Replaced => match fixed(&text, &judged(&text)) {
+        Replaced => match apply_fixes(&text, &analyzed(&text)) {
             (_, 0) => Ok(text),
             (again, _) => Err(format!("{text}\nis replaced again:\n{again}")),
         },
-        Left | Told(_) if count > 0 => Err(format!("replaced: {text}")),
-        Left if !findings().any(|finding| finding.message.contains("leave the statement unchanged: ")) => {
+        Unchanged | Suggested(_) if count > 0 => Err(format!("replaced: {text}")),
+        Unchanged if !findings().any(|finding| finding.message.contains("leave the statement unchanged: ")) => {
             Err(format!(
                 "it is not said why it stays: {:?}",
                 findings().collect::<Vec<_>>()
             ))
         }
-        Left | ReplacedSince(..) => Ok(text),
-        Told(rule) => {
-            let last: &Judged = file.statements.last().ok_or("no statement")?;
-            let told = last.verdict.findings.iter().find(|finding| finding.rule == rule);
-            let told = told.ok_or_else(|| format!("no {rule}: {:?}", last.verdict.findings))?;
-            Ok(format!("{}{}", &sql[..last.statement.start], told.safe))
+        Unchanged | ReplacedSince(..) => Ok(text),
+        Suggested(rule) => {
+            let last: &AnalyzedStatement = file.statements.last().ok_or("no statement")?;
+            let suggestion = last.verdict.findings.iter().find(|finding| finding.rule == rule);
+            let suggestion = suggestion.ok_or_else(|| format!("no {rule}: {:?}", last.verdict.findings))?;
+            Ok(format!("{}{}", &sql[..last.statement.start], suggestion.safe_sql))
         }
     }
 }
 
 /// Rows written during the backfill must also get a value in the shadow column, including a computed one.
 #[test]
-fn a_column_beside_another_is_kept_and_takes_its_place() {
+fn shadow_column_stays_in_sync_and_replaces_original() {
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection");
-        let made = "CREATE TABLE \"T\" (id int, \"Old\" text, g int GENERATED ALWAYS AS (id + 1) STORED);
+        let setup = "CREATE TABLE \"T\" (id int, \"Old\" text, g int GENERATED ALWAYS AS (id + 1) STORED);
                     INSERT INTO \"T\" VALUES (1, '1'), (2, '2');";
         for (since, sql, column, expected) in [
             (
@@ -354,17 +354,17 @@ fn a_column_beside_another_is_kept_and_takes_its_place() {
             if server.version < since {
                 continue;
             }
-            let judged = crate::judged(server.version, made, sql);
-            let told = judged
+            let analyzed = crate::analyzed(server.version, setup, sql);
+            let suggestion = analyzed
                 .verdict
                 .findings
                 .iter()
-                .find(|finding| finding.safe.contains("TRIGGER"));
-            let safe = &told.expect("a way with a trigger").safe;
-            server.prepare(&client, made).await.expect("a table");
-            for piece in split(safe) {
-                client.batch_execute(piece.text).await.expect(piece.text);
-                if piece.text.starts_with("CREATE TRIGGER") {
+                .find(|finding| finding.safe_sql.contains("TRIGGER"));
+            let safe = &suggestion.expect("a way with a trigger").safe_sql;
+            server.prepare(&client, setup).await.expect("a table");
+            for segment in split(safe) {
+                client.batch_execute(segment.text).await.expect(segment.text);
+                if segment.text.starts_with("CREATE TRIGGER") {
                     let written = "INSERT INTO \"T\" VALUES (3, '3')";
                     client.batch_execute(written).await.expect("a row");
                 }
@@ -376,21 +376,21 @@ fn a_column_beside_another_is_kept_and_takes_its_place() {
 }
 
 #[test]
-fn the_safer_sql_means_the_same() {
+fn safer_sql_produces_the_same_schema() {
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection");
-        let mut wrong = Vec::new();
-        let known = SCRIPTS.iter().filter(|(_, since, _)| *since <= server.version);
-        for (fate, sql) in known.flat_map(|(fate, _, scripts)| scripts.iter().map(move |sql| (fate, sql))) {
-            let text = match safer(server.version, sql, *fate) {
+        let mut failures = Vec::new();
+        let supported = SCRIPTS.iter().filter(|(_, since, _)| *since <= server.version);
+        for (expected_fix, sql) in supported.flat_map(|(expected_fix, _, scripts)| scripts.iter().map(move |sql| (expected_fix, sql))) {
+            let text = match safer(server.version, sql, *expected_fix) {
                 Ok(text) => text,
                 Err(why) => {
-                    wrong.push(format!("{sql}\n  {why}"));
+                    failures.push(format!("{sql}\n  {why}"));
                     continue;
                 }
             };
-            let as_written = after(&server, &client, sql).await;
-            let safer = after(&server, &client, &text).await;
+            let as_written = schema_after(&server, &client, sql).await;
+            let safer = schema_after(&server, &client, &text).await;
             match (as_written, safer) {
                 (Ok(as_written), Ok(safer)) => {
                     let missing = as_written
@@ -403,13 +403,13 @@ fn the_safer_sql_means_the_same() {
                         .map(|row| format!("  + {row}"));
                     let differences: Vec<String> = missing.chain(added).collect();
                     if !differences.is_empty() {
-                        wrong.push(format!("{sql}\n{text}\n{}", differences.join("\n")));
+                        failures.push(format!("{sql}\n{text}\n{}", differences.join("\n")));
                     }
                 }
-                (Err(why), _) => wrong.push(format!("{sql}\n  as written: {why}")),
-                (_, Err(why)) => wrong.push(format!("{sql}\n{text}\n  safer: {why}")),
+                (Err(why), _) => failures.push(format!("{sql}\n  as written: {why}")),
+                (_, Err(why)) => failures.push(format!("{sql}\n{text}\n  safer: {why}")),
             }
         }
-        assert!(wrong.is_empty(), "on {}:\n{}", server.version, wrong.join("\n\n"));
+        assert!(failures.is_empty(), "on {}:\n{}", server.version, failures.join("\n\n"));
     });
 }

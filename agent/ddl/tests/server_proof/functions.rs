@@ -17,15 +17,15 @@ const HEAD: &str = "\
 # What servers know of names before a parenthesis. Generated; a test compares it with the servers at hand. To add what a server knows:
 # PGCTL_BLESS=1 PGCTL_TEST_PG_BINDIRS=.../bin:.../bin cargo test -p ddl --test server_proof functions
 ";
-const LINE: usize = 128;
+const MAX_LINE_LENGTH: usize = 128;
 
 type Table = BTreeMap<String, Vec<String>>;
 
 #[test]
-fn the_functions_of_every_server_are_known_by_their_worst() {
+fn function_table_matches_every_server() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/catalog/functions.txt");
-    let kept = std::fs::read_to_string(&path).unwrap_or_default();
-    let known = Mutex::new(read(&kept));
+    let stored = std::fs::read_to_string(&path).unwrap_or_default();
+    let known = Mutex::new(read(&stored));
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection");
         let rows = rows(&client, FUNCTIONS).await.expect("functions");
@@ -35,22 +35,22 @@ fn the_functions_of_every_server_are_known_by_their_worst() {
             known.entry(row[1].clone()).or_default().push(row[0].clone());
         }
     });
-    let page = written(known.into_inner().expect("one at a time"));
+    let page = render_table(known.into_inner().expect("one at a time"));
     if std::env::var_os("PGCTL_BLESS").is_some() {
         std::fs::write(&path, &page).expect("the table can be written");
     }
-    let kept = std::fs::read_to_string(&path).unwrap_or_default();
+    let stored = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        kept == page,
+        stored == page,
         "functions.txt is out of date: regenerate it with the command in its header"
     );
 }
 
 /// Parses the stored table, so that entries from server versions that are not installed are kept.
-fn read(kept: &str) -> Table {
+fn read(stored: &str) -> Table {
     let mut table = Table::new();
     let mut kind = String::new();
-    for line in kept.lines().filter(|line| !line.starts_with('#')) {
+    for line in stored.lines().filter(|line| !line.starts_with('#')) {
         match line.strip_suffix(':') {
             Some(next) => next.clone_into(&mut kind),
             None => {
@@ -62,7 +62,7 @@ fn read(kept: &str) -> Table {
     table
 }
 
-fn written(mut table: Table) -> String {
+fn render_table(mut table: Table) -> String {
     let volatile = table.get("volatile").cloned().unwrap_or_default();
     let mut page = HEAD.to_owned();
     for (kind, names) in &mut table {
@@ -71,10 +71,10 @@ fn written(mut table: Table) -> String {
         // A function that is volatile on any version counts as volatile.
         names.retain(|name| kind == "volatile" || !volatile.contains(name));
         let _ = write!(page, "{kind}:");
-        let mut length = LINE;
+        let mut length = MAX_LINE_LENGTH;
         for name in names {
             length += name.len() + 1;
-            if length > LINE {
+            if length > MAX_LINE_LENGTH {
                 page.push('\n');
                 length = name.len();
             } else {

@@ -11,9 +11,9 @@ mod functions;
 mod reading;
 mod server;
 
-use ddl::lint::{Judged, Options, lint, schema};
+use ddl::lint::{AnalyzedStatement, Options, lint, schema};
 use ddl::rules::RULES;
-use ddl::text::{PieceKind, split};
+use ddl::text::{SegmentKind, split};
 use server::{Server, strength};
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -22,7 +22,7 @@ use std::future::Future;
 /// are not in the text.
 const NOT_TRACED: [&str; 3] = ["H46", "H47", "H74"];
 /// Rules whose examples need newer syntax, with the first version that supports it.
-const SINCE: [(&str, u16); 5] = [("H06", 18), ("H19", 18), ("H21", 18), ("H31", 17), ("H40", 18)];
+const MIN_VERSIONS: [(&str, u16); 5] = [("H06", 18), ("H19", 18), ("H21", 18), ("H31", 17), ("H40", 18)];
 
 fn on_each_version<F: Future<Output = ()>>(test: impl Fn(Server) -> F) {
     for bin_dir in lab::binaries::postgres_bin_dirs().expect("server programs") {
@@ -34,7 +34,7 @@ fn on_each_version<F: Future<Output = ()>>(test: impl Fn(Server) -> F) {
     }
 }
 
-fn judged(version: u16, setup: &str, sql: &str) -> Judged {
+fn analyzed(version: u16, setup: &str, sql: &str) -> AnalyzedStatement {
     let options = Options {
         pg: version,
         ..Options::default()
@@ -50,21 +50,21 @@ fn judged(version: u16, setup: &str, sql: &str) -> Judged {
 /// Returns the rules' examples and the extra cases, as (name, setup, statement).
 fn examples(version: u16) -> Vec<(&'static str, &'static str, &'static str)> {
     let rules = RULES.iter().map(|rule| (rule.id, rule.setup, rule.example));
-    let known = |name: &str| {
-        SINCE
+    let supported = |name: &str| {
+        MIN_VERSIONS
             .iter()
             .all(|(rule, since)| *rule != name || version >= *since)
     };
     rules
-        .chain(cases::MORE.iter().copied())
-        .filter(|(name, _, example)| !example.is_empty() && known(name))
+        .chain(cases::EXTRA_CASES.iter().copied())
+        .filter(|(name, _, example)| !example.is_empty() && supported(name))
         .collect()
 }
 
 /// Lists the differences between the linter's analysis and the server's trace.
-fn differences(judged: &Judged, trace: &server::Trace, truncates: bool) -> Vec<String> {
+fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, truncates: bool) -> Vec<String> {
     let mut found = Vec::new();
-    let verdict = &judged.verdict;
+    let verdict = &analyzed.verdict;
     for (name, mode) in &verdict.locks {
         let (name, mode) = (name.to_string(), mode.to_string());
         let real = trace.locks.get(&name);
@@ -87,13 +87,13 @@ fn differences(judged: &Judged, trace: &server::Trace, truncates: bool) -> Vec<S
             trace.rewritten
         ));
     }
-    let felt = trace.scanned.iter().any(|name| {
+    let blocking_scan = trace.scanned.iter().any(|name| {
         trace
             .locks
             .get(name)
             .is_some_and(|mode| strength(mode) >= strength("ShareLock"))
     }) || !rewrites.is_empty();
-    if felt == verdict.scans.is_empty() && !truncates {
+    if blocking_scan == verdict.scans.is_empty() && !truncates {
         found.push(format!(
             "scans: claimed {:?}, are {:?} under {:?}",
             verdict.scans, trace.scanned, trace.locks
@@ -103,28 +103,28 @@ fn differences(judged: &Judged, trace: &server::Trace, truncates: bool) -> Vec<S
 }
 
 #[test]
-fn what_is_claimed_is_what_the_server_does() {
+fn analysis_matches_server_behavior() {
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection");
-        let mut wrong = Vec::new();
+        let mut failures = Vec::new();
         let mut proved = 0;
         for (name, setup, sql) in examples(server.version) {
             if NOT_TRACED.contains(&name) {
                 continue;
             }
             if let Err(error) = server.prepare(&client, setup).await {
-                wrong.push(format!("{name}: the setup: {error:?}"));
+                failures.push(format!("{name}: the setup: {error:?}"));
                 continue;
             }
             match server.trace(&client, sql).await {
                 Ok(trace) => {
-                    let judged = judged(server.version, setup, sql);
+                    let analyzed = analyzed(server.version, setup, sql);
                     proved += 1;
-                    for difference in differences(&judged, &trace, sql.starts_with("TRUNCATE")) {
-                        wrong.push(format!("{name} ({sql}): {difference}"));
+                    for difference in differences(&analyzed, &trace, sql.starts_with("TRUNCATE")) {
+                        failures.push(format!("{name} ({sql}): {difference}"));
                     }
                 }
-                Err(error) => wrong.push(format!("{name}: {sql}: {error:?}")),
+                Err(error) => failures.push(format!("{name}: {sql}: {error:?}")),
             }
         }
         assert!(
@@ -132,7 +132,7 @@ fn what_is_claimed_is_what_the_server_does() {
             "only {proved} examples were run on {}",
             server.version
         );
-        assert!(wrong.is_empty(), "on {}:\n{}", server.version, wrong.join("\n"));
+        assert!(failures.is_empty(), "on {}:\n{}", server.version, failures.join("\n"));
         println!("{proved} examples proved on {}", server.version);
     });
 }
@@ -141,16 +141,16 @@ fn what_is_claimed_is_what_the_server_does() {
 fn the_safer_sql_runs() {
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection");
-        let mut wrong = Vec::new();
+        let mut failures = Vec::new();
         let mut ran = 0;
         for (name, setup, sql) in examples(server.version) {
-            let judged = judged(server.version, setup, sql);
-            for finding in judged.verdict.findings {
-                if finding.safe.is_empty() || finding.rule == "H76" {
+            let analyzed = analyzed(server.version, setup, sql);
+            for finding in analyzed.verdict.findings {
+                if finding.safe_sql.is_empty() || finding.rule == "H76" {
                     continue;
                 }
                 if let Err(error) = server.prepare(&client, setup).await {
-                    wrong.push(format!("{name}: the setup: {error:?}"));
+                    failures.push(format!("{name}: the setup: {error:?}"));
                     continue;
                 }
                 // For these rules, the safer SQL runs after the statement. For the others, it replaces the statement.
@@ -158,10 +158,10 @@ fn the_safer_sql_runs() {
                     client.batch_execute(sql).await.expect("the example runs");
                 }
                 ran += 1;
-                for step in split(&finding.safe) {
-                    assert_eq!(step.kind, PieceKind::Sql, "{}", finding.safe);
+                for step in split(&finding.safe_sql) {
+                    assert_eq!(step.kind, SegmentKind::Sql, "{}", finding.safe_sql);
                     if let Err(error) = client.batch_execute(step.text).await {
-                        wrong.push(format!("{name}, {}: {}: {error:?}", finding.rule, step.text));
+                        failures.push(format!("{name}, {}: {}: {error:?}", finding.rule, step.text));
                         let _ = client.batch_execute("ROLLBACK").await;
                         break;
                     }
@@ -173,6 +173,6 @@ fn the_safer_sql_runs() {
             }
         }
         assert!(ran > 30, "only {ran} on {}", server.version);
-        assert!(wrong.is_empty(), "on {}:\n{}", server.version, wrong.join("\n"));
+        assert!(failures.is_empty(), "on {}:\n{}", server.version, failures.join("\n"));
     });
 }

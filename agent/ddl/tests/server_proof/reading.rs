@@ -1,8 +1,8 @@
 //! Compares how the linter and the server read the same SQL.
 
 use crate::server::rows;
-use crate::{differences, judged, on_each_version};
-use ddl::lint::{JudgedFile, Options, fixed, lint, schema};
+use crate::{differences, analyzed, on_each_version};
+use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint, schema};
 use ddl::report;
 use ddl::text::split;
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ const SETUP: &str = "CREATE TABLE t (id int, a int); \
     CREATE TABLE p (id int PRIMARY KEY); INSERT INTO p VALUES (1); ANALYZE p; \
     CREATE TABLE m (a int) PARTITION BY LIST (a); CREATE TABLE m1 PARTITION OF m FOR VALUES IN (1);";
 
-fn check(sql: &str) -> JudgedFile {
+fn check(sql: &str) -> AnalyzedFile {
     let options = Options {
         portable: true,
         ..Options::default()
@@ -73,14 +73,14 @@ fn identifiers_match_the_system_catalog() {
             );
             server.prepare(&client, &setup).await.expect("valid SQL");
             let trace = server.trace(&client, &sql).await.expect("valid SQL");
-            let judged = judged(server.version, &setup, &sql);
-            let wrong = differences(&judged, &trace, false);
-            assert!(wrong.is_empty(), "{sql}: {wrong:?}");
-            for step in judged
+            let analyzed = analyzed(server.version, &setup, &sql);
+            let failures = differences(&analyzed, &trace, false);
+            assert!(failures.is_empty(), "{sql}: {failures:?}");
+            for step in analyzed
                 .verdict
                 .findings
                 .iter()
-                .flat_map(|finding| split(&finding.safe))
+                .flat_map(|finding| split(&finding.safe_sql))
             {
                 client.batch_execute(step.text).await.expect(step.text);
             }
@@ -93,7 +93,7 @@ fn pasted_characters_are_named_and_rejected_as_by_the_server() {
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection");
         server.prepare(&client, SETUP).await.expect("valid SQL");
-        let mut wrong = Vec::new();
+        let mut failures = Vec::new();
         for c in ['\u{a0}', '\u{200b}', '\u{3000}', '\u{feff}', '\u{2019}'] {
             for (template, named) in [
                 ("SELECT 1;@ALTER TABLE t ADD b int", true),
@@ -114,16 +114,16 @@ fn pasted_characters_are_named_and_rejected_as_by_the_server() {
                 let rejected = file
                     .statements
                     .iter()
-                    .any(|judged| report::unread(judged).is_some());
+                    .any(|analyzed| report::parse_failure(analyzed).is_some());
                 let text = report::text(&[file]);
                 if rejected != server.trace(&client, &sql).await.is_err()
                     || named != text.contains(&format!("U+{:04X}", u32::from(c)))
                 {
-                    wrong.push(format!("{sql:?}: rejected: {rejected}"));
+                    failures.push(format!("{sql:?}: rejected: {rejected}"));
                 }
             }
         }
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
     });
 }
 
@@ -169,7 +169,7 @@ fn portable_fixes_run_on_every_version_and_create_the_same_constraints() {
             ("ALTER TABLE m ADD FOREIGN KEY (a) REFERENCES p;", 0),
             ("ALTER TABLE m DETACH PARTITION m1;", 0),
         ] {
-            let (new, count) = fixed(sql, &check(sql));
+            let (new, count) = apply_fixes(sql, &check(sql));
             assert_eq!(count, fixes, "{new}");
             let mut results = Vec::new();
             for script in [sql, &new] {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use lab::OsUser;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A running server, killed and removed when dropped.
 pub struct Server {
@@ -48,25 +48,25 @@ impl Server {
             .tempdir()
             .expect("a directory");
         std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o755)).expect("ours");
-        let own = home.path().join("own");
-        user.make_dir(&own).expect("a folder");
+        let server_dir = home.path().join("own");
+        user.make_dir(&server_dir).expect("a folder");
         let run = |program: &str| {
             let mut command = Command::new(bin_dir.join(program));
             command
                 .uid(user.uid.as_raw())
                 .gid(user.gid.as_raw())
-                .current_dir(&own)
+                .current_dir(&server_dir)
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
             command
         };
-        let data = own.join("data");
-        let made = run("initdb")
+        let data = server_dir.join("data");
+        let status = run("initdb")
             .args(["-U", "postgres", "-A", "trust", "-N", "--locale=C.UTF-8", "-D"])
             .arg(&data)
             .status()
             .expect("initdb runs");
-        assert!(made.success(), "initdb failed");
+        assert!(status.success(), "initdb failed");
         let port = lab::free_port().expect("a port");
         let process = run("postgres")
             .arg("-D")
@@ -89,11 +89,11 @@ impl Server {
             port,
             version: 0,
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         let client = loop {
             match server.connect().await {
                 Ok(client) => break client,
-                Err(error) => assert!(begun.elapsed() < PATIENCE, "the server does not answer: {error}"),
+                Err(error) => assert!(started.elapsed() < STARTUP_TIMEOUT, "the server does not answer: {error}"),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
@@ -128,10 +128,10 @@ impl Server {
     pub async fn trace(&self, client: &Client, sql: &str) -> Result<Trace, tokio_postgres::Error> {
         client.batch_execute("BEGIN").await?;
         let before = relations(client).await?;
-        let begun = scans(client).await?;
+        let scans_before = scans(client).await?;
         let ran = client.batch_execute(sql).await;
         let traced = match ran {
-            Ok(()) => look(client, &before, &begun).await,
+            Ok(()) => collect_trace(client, &before, &scans_before).await,
             Err(error) => Err(error),
         };
         client.batch_execute("ROLLBACK").await?;
@@ -164,10 +164,10 @@ async fn scans(client: &Client) -> Result<BTreeMap<String, u64>, tokio_postgres:
         .collect())
 }
 
-async fn look(
+async fn collect_trace(
     client: &Client,
     before: &Relations,
-    begun: &BTreeMap<String, u64>,
+    scans_before: &BTreeMap<String, u64>,
 ) -> Result<Trace, tokio_postgres::Error> {
     let mut trace = Trace::default();
     let held = rows(
@@ -190,7 +190,7 @@ async fn look(
         if is_table && after.get(oid).is_some_and(|(_, _, now)| now != file) {
             trace.rewritten.insert(name.clone());
         }
-        if counts.get(oid).unwrap_or(&0) > begun.get(oid).unwrap_or(&0) {
+        if counts.get(oid).unwrap_or(&0) > scans_before.get(oid).unwrap_or(&0) {
             trace.scanned.insert(name.clone());
         }
     }

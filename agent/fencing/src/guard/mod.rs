@@ -6,13 +6,13 @@
 //!
 //! Invariant: from being armed until the fence, the guard accesses no disk and waits for no other process.
 
-mod keeper;
+mod supervisor;
 mod process;
 mod wire;
 
-pub use keeper::{Guard, GuardProgram, receive, send};
-pub use process::{Duties, Freezer, GuardError, run};
-pub use wire::{Frame, LENGTH};
+pub use supervisor::{Guard, GuardProgram, receive, send};
+pub use process::{GuardHooks, Freezer, GuardError, run};
+pub use wire::{Frame, FRAME_LEN};
 
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::fs::File;
@@ -23,18 +23,18 @@ use std::path::{Path, PathBuf};
 /// The path of the guard's socket in a state directory. It goes through an open descriptor, because a socket address is
 /// limited to 108 bytes and the directory's path may be longer.
 struct SocketPath {
-    folder: File,
+    dir: File,
 }
 
 impl SocketPath {
     fn open(state_dir: &Path) -> io::Result<SocketPath> {
         Ok(SocketPath {
-            folder: File::open(state_dir)?,
+            dir: File::open(state_dir)?,
         })
     }
 
     fn path(&self) -> PathBuf {
-        PathBuf::from(format!("/proc/self/fd/{}/guard.sock", self.folder.as_raw_fd()))
+        PathBuf::from(format!("/proc/self/fd/{}/guard.sock", self.dir.as_raw_fd()))
     }
 
     fn address(&self) -> io::Result<SockAddr> {

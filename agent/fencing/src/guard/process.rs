@@ -1,10 +1,10 @@
 //! The guard process: one thread that waits for the deadline and for agents, and one that writes the log.
 
-use super::wire::{Frame, LENGTH};
+use super::wire::{Frame, FRAME_LEN};
 use super::{SocketPath, listen};
 use crate::Kill;
 use agent_core::ids::Epoch;
-use agent_core::lease::Watch;
+use agent_core::lease::GuardState;
 use agent_core::time::ClockReading;
 use agent_ports::hardening;
 use nix::fcntl::{Flock, FlockArg};
@@ -19,24 +19,24 @@ use std::time::{Duration, Instant};
 use tracing::Level;
 
 /// An unarmed guard exits after this long without a connected agent. The next agent starts another.
-const LONELY: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait while armed, so that a deadline that passed during a system suspend is noticed soon after it.
-const LONGEST_WAIT: Duration = Duration::from_millis(50);
+const MAX_ARMED_WAIT: Duration = Duration::from_millis(50);
 /// The time limit of one attempt to kill the server, after which the sockets are polled again.
-const ATTEMPT: Duration = Duration::from_millis(100);
+const KILL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The delay after a failed attempt. It doubles with each further failure.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The configuration and callbacks that the guard needs.
-pub struct Duties {
+pub struct GuardHooks {
     /// The directory of the guard's socket and lock.
     pub state_dir: PathBuf,
     /// Reads both lease clocks.
     pub now: fn() -> ClockReading,
     /// Locates the server's processes again, and returns their number. It is called before arming for a new epoch, so
     /// that a kill needs no disk access.
-    pub look_up: Box<dyn Fn() -> usize>,
+    pub locate_server: Box<dyn Fn() -> usize>,
     /// Kills the server's processes.
     pub kill: Kill,
     pub freezer: Box<dyn Freezer>,
@@ -58,10 +58,10 @@ pub trait Freezer {
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     #[error("another guard is already running for \"{}\"", .0.display())]
-    AtWork(PathBuf),
-    #[error("could not {doing} \"{}\": {source}; check the permissions and free space of node.state_dir", path.display())]
+    AlreadyRunning(PathBuf),
+    #[error("could not {action} \"{}\": {source}; check the permissions and free space of node.state_dir", path.display())]
     Io {
-        doing: &'static str,
+        action: &'static str,
         path: PathBuf,
         source: std::io::Error,
     },
@@ -71,49 +71,49 @@ pub enum GuardError {
 ///
 /// # Errors
 /// Fails if another guard is already running, or the socket cannot be created.
-pub fn run(duties: &Duties) -> Result<(), GuardError> {
+pub fn run(hooks: &GuardHooks) -> Result<(), GuardError> {
     // Set the name that `ps` and `top` show, which would otherwise be `exe`. A failure is harmless.
     let _ = nix::sys::prctl::set_name(c"pgctl-guard");
-    let _only_one = lock(&duties.state_dir)?;
-    let listener = SocketPath::open(&duties.state_dir)
+    let _lock = lock(&hooks.state_dir)?;
+    let listener = SocketPath::open(&hooks.state_dir)
         .and_then(|path| listen(&path))
         .map_err(|source| GuardError::Io {
-            doing: "listen on a socket in",
-            path: duties.state_dir.clone(),
+            action: "listen on a socket in",
+            path: hooks.state_dir.clone(),
             source,
         })?;
     // Leave the working directory, so that the guard neither prevents an unmount nor is mistaken for a server process.
     let _ = std::env::set_current_dir("/");
     hardening::protect_process();
     let log = Log::start();
-    hardening::run_this_thread_first();
+    hardening::set_realtime_priority();
     // A dry run loads the fencing code into memory, where it stays locked.
-    let found = (duties.look_up)();
-    log.say(
+    let found = (hooks.locate_server)();
+    log.write(
         Level::INFO,
         format!("guard is ready; {found} server processes are running"),
     );
     let mut guard = Guard {
-        duties,
-        watch: Watch::default(),
+        hooks,
+        watch: GuardState::default(),
         listener,
         agents: Vec::new(),
-        alone_since: Some(Instant::now()),
-        vain: None,
+        idle_since: Some(Instant::now()),
+        failed_kill: None,
         log,
     };
-    while guard.turn() {}
+    while guard.run_once() {}
     guard
         .log
-        .say(Level::INFO, "guard is no longer needed and is exiting".to_owned());
+        .write(Level::INFO, "guard is no longer needed and is exiting".to_owned());
     Ok(())
 }
 
 fn lock(state_dir: &Path) -> Result<Flock<std::fs::File>, GuardError> {
     let path = state_dir.join("guard.lock");
-    let io = |doing| {
+    let io = |action| {
         let path = path.clone();
-        move |source| GuardError::Io { doing, path, source }
+        move |source| GuardError::Io { action, path, source }
     };
     let file = OpenOptions::new()
         .create(true)
@@ -123,41 +123,41 @@ fn lock(state_dir: &Path) -> Result<Flock<std::fs::File>, GuardError> {
         .map_err(io("open"))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(lock),
-        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(GuardError::AtWork(state_dir.to_owned())),
+        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(GuardError::AlreadyRunning(state_dir.to_owned())),
         Err((_, errno)) => Err(io("lock")(errno.into())),
     }
 }
 
 struct Guard<'a> {
-    duties: &'a Duties,
-    watch: Watch,
+    hooks: &'a GuardHooks,
+    watch: GuardState,
     listener: Socket,
     agents: Vec<Socket>,
     /// Since when no agent has been connected and the guard has been unarmed.
-    alone_since: Option<Instant>,
+    idle_since: Option<Instant>,
     /// The time of the last failed kill, and the delay before the next attempt.
-    vain: Option<(Instant, Duration)>,
+    failed_kill: Option<(Instant, Duration)>,
     log: Log,
 }
 
 impl Guard<'_> {
     /// Runs one iteration. Returns `false` if the guard should exit.
-    fn turn(&mut self) -> bool {
+    fn run_once(&mut self) -> bool {
         self.freeze_if_due();
-        let due = self.watch.due((self.duties.now)());
-        let pausing = self.vain.is_some_and(|(since, pause)| since.elapsed() < pause);
+        let due = self.watch.kill_due((self.hooks.now)());
+        let pausing = self.failed_kill.is_some_and(|(since, pause)| since.elapsed() < pause);
         if let Some(epoch) = due.filter(|_| !pausing) {
-            self.end_server(epoch);
+            self.kill_server(epoch);
         }
-        let alone = self.agents.is_empty() && self.watch.armed().is_none();
-        self.alone_since = alone.then(|| self.alone_since.unwrap_or_else(Instant::now));
-        if self.alone_since.is_some_and(|since| since.elapsed() >= LONELY) {
+        let is_idle = self.agents.is_empty() && self.watch.armed().is_none();
+        self.idle_since = is_idle.then(|| self.idle_since.unwrap_or_else(Instant::now));
+        if self.idle_since.is_some_and(|since| since.elapsed() >= IDLE_TIMEOUT) {
             return false;
         }
-        let wait = match (self.watch.wait((self.duties.now)()), self.vain) {
+        let wait = match (self.watch.time_until_action((self.hooks.now)()), self.failed_kill) {
             (Some(_), Some((since, pause))) => pause.saturating_sub(since.elapsed()),
-            (Some(left), None) => left.min(LONGEST_WAIT),
-            (None, _) => LONELY,
+            (Some(remaining), None) => remaining.min(MAX_ARMED_WAIT),
+            (None, _) => IDLE_TIMEOUT,
         };
         let ready = wait_for(&self.listener, &self.agents, wait);
         if ready.first() == Some(&true)
@@ -168,52 +168,52 @@ impl Guard<'_> {
         }
         let readable: Vec<bool> = ready.into_iter().skip(1).collect();
         let mut retire = false;
-        let mut kept = Vec::new();
+        let mut connected = Vec::new();
         for (index, agent) in std::mem::take(&mut self.agents).into_iter().enumerate() {
             if !readable.get(index).copied().unwrap_or(false) {
-                kept.push(agent);
+                connected.push(agent);
                 continue;
             }
-            match self.hear(&agent) {
-                Heard::Nothing => kept.push(agent),
-                Heard::Retire => retire = true,
-                Heard::End => {}
+            match self.handle_frames(&agent) {
+                ReadOutcome::Drained => connected.push(agent),
+                ReadOutcome::Retire => retire = true,
+                ReadOutcome::Closed => {}
             }
         }
-        self.agents = kept;
+        self.agents = connected;
         !retire
     }
 
     /// Reads and answers all pending frames of one agent.
-    fn hear(&mut self, agent: &Socket) -> Heard {
+    fn handle_frames(&mut self, agent: &Socket) -> ReadOutcome {
         loop {
-            let mut bytes = [0; LENGTH];
+            let mut bytes = [0; FRAME_LEN];
             let length = match receive(agent, &mut bytes) {
-                Ok(0) => return Heard::End,
+                Ok(0) => return ReadOutcome::Closed,
                 Ok(length) => length,
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return Heard::Nothing,
-                Err(_) => return Heard::End,
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return ReadOutcome::Drained,
+                Err(_) => return ReadOutcome::Closed,
             };
             let Some(frame) = Frame::decode(&bytes[..length]) else {
                 // An agent of another version gets no reply, and then starts its own guard.
-                return Heard::End;
+                return ReadOutcome::Closed;
             };
             if frame == Frame::Retire {
-                return Heard::Retire;
+                return ReadOutcome::Retire;
             }
             if let Frame::Arm { epoch, .. } = frame
                 && self.watch.armed().is_none_or(|(armed, _)| armed != epoch)
             {
-                (self.duties.look_up)();
+                (self.hooks.locate_server)();
             }
-            let now = (self.duties.now)();
+            let now = (self.hooks.now)();
             match frame {
                 Frame::Arm { epoch, until } => {
                     let was_frozen = self.watch.is_frozen();
                     if self.watch.arm(epoch, until, now) {
-                        self.duties.freezer.thaw();
+                        self.hooks.freezer.thaw();
                         if was_frozen {
-                            self.log.say(
+                            self.log.write(
                                 Level::INFO,
                                 format!("lease of epoch {epoch} was renewed: resumed the server"),
                             );
@@ -221,17 +221,17 @@ impl Guard<'_> {
                     }
                 }
                 Frame::Defer { epoch, kill_at }
-                    if now.any_reached(kill_at) || self.duties.freezer.is_available() =>
+                    if now.any_reached(kill_at) || self.hooks.freezer.is_available() =>
                 {
                     self.watch.defer(epoch, kill_at, now);
                 }
                 Frame::Disarm { epoch } => {
-                    self.vain = None;
+                    self.failed_kill = None;
                     let was_frozen = self.watch.is_frozen();
-                    self.watch.ended(epoch);
+                    self.watch.record_stop(epoch);
                     // The remaining processes of a server that was shut down serve no clients, and may finish.
                     if was_frozen && !self.watch.is_frozen() {
-                        self.duties.freezer.thaw();
+                        self.hooks.freezer.thaw();
                     }
                 }
                 _ => {}
@@ -242,7 +242,7 @@ impl Guard<'_> {
                     epoch,
                     is_frozen: self.watch.is_frozen(),
                 },
-                _ => self.tell(),
+                _ => self.status_frame(),
             };
             // An agent that is not reading notices the missing reply by its own timeout.
             let _ = agent.send(&reply.encode());
@@ -250,9 +250,9 @@ impl Guard<'_> {
     }
 
     fn freeze_if_due(&mut self) {
-        if self.watch.must_freeze((self.duties.now)()) {
-            let frozen = self.duties.freezer.freeze();
-            self.watch.froze(frozen.is_ok());
+        if self.watch.must_freeze((self.hooks.now)()) {
+            let frozen = self.hooks.freezer.freeze();
+            self.watch.record_freeze(frozen.is_ok());
             if let Some((epoch, _)) = self.watch.armed().filter(|_| frozen.is_ok()) {
                 for agent in &self.agents {
                     let _ = agent.send(
@@ -268,11 +268,11 @@ impl Guard<'_> {
                 Ok(()) => "lease expired: suspended the server".to_owned(),
                 Err(why) => format!("lease expired, and the server could not be suspended: {why}"),
             };
-            self.log.say(Level::WARN, line);
+            self.log.write(Level::WARN, line);
         }
     }
 
-    fn tell(&self) -> Frame {
+    fn status_frame(&self) -> Frame {
         match self.watch.armed() {
             Some((epoch, until)) => Frame::Armed { epoch, until },
             None => Frame::Idle {
@@ -282,33 +282,33 @@ impl Guard<'_> {
     }
 
     /// Kills the server. If a process survives, a later iteration retries.
-    fn end_server(&mut self, epoch: Epoch) {
+    fn kill_server(&mut self, epoch: Epoch) {
         let begun = Instant::now();
-        match (self.duties.kill)(ATTEMPT) {
-            Ok(ended) => {
-                self.vain = None;
-                self.watch.ended(epoch);
+        match (self.hooks.kill)(KILL_TIMEOUT) {
+            Ok(outcome) => {
+                self.failed_kill = None;
+                self.watch.record_stop(epoch);
                 for agent in &self.agents {
-                    let _ = agent.send(&self.tell().encode());
+                    let _ = agent.send(&self.status_frame().encode());
                 }
                 let took = begun.elapsed();
-                let level = if ended.processes == 0 {
+                let level = if outcome.processes == 0 {
                     Level::INFO
                 } else {
                     Level::WARN
                 };
-                self.log.say(
+                self.log.write(
                     level,
                     format!(
                         "lease of epoch {epoch} expired: killed {} processes of the server in {took:.1?}",
-                        ended.processes
+                        outcome.processes
                     ),
                 );
             }
             Err(why) => {
-                let pause = self.vain.map_or(FIRST_PAUSE, |(_, pause)| pause * 2);
-                self.vain = Some((Instant::now(), pause.min(LONGEST_PAUSE)));
-                self.log.say(
+                let pause = self.failed_kill.map_or(MIN_RETRY_DELAY, |(_, pause)| pause * 2);
+                self.failed_kill = Some((Instant::now(), pause.min(MAX_RETRY_DELAY)));
+                self.log.write(
                     Level::WARN,
                     format!("could not fence the server after the lease of epoch {epoch} expired: {why}"),
                 );
@@ -317,13 +317,13 @@ impl Guard<'_> {
     }
 }
 
-enum Heard {
-    Nothing,
+enum ReadOutcome {
+    Drained,
     Retire,
-    End,
+    Closed,
 }
 
-fn receive(agent: &Socket, bytes: &mut [u8; LENGTH]) -> std::io::Result<usize> {
+fn receive(agent: &Socket, bytes: &mut [u8; FRAME_LEN]) -> std::io::Result<usize> {
     let mut reader = agent;
     std::io::Read::read(&mut reader, bytes)
 }
@@ -350,9 +350,9 @@ struct Log {
 
 impl Log {
     fn start() -> Log {
-        let (lines, said) = sync_channel::<(Level, String)>(64);
+        let (lines, receiver) = sync_channel::<(Level, String)>(64);
         let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
-            for (level, line) in said {
+            for (level, line) in receiver {
                 if level == Level::INFO {
                     tracing::info!("{line}");
                 } else {
@@ -366,7 +366,7 @@ impl Log {
     }
 
     /// Queues a log line, or drops it if the queue is full.
-    fn say(&self, level: Level, line: String) {
+    fn write(&self, level: Level, line: String) {
         if let Some(lines) = &self.lines {
             let _ = lines.try_send((level, line));
         }

@@ -6,13 +6,13 @@ use agent_core::time::ClockReading;
 /// The protocol version. A guard outlives upgrades, so it may be older than its agent.
 const VERSION: u32 = 1;
 /// The length of every frame in bytes.
-pub const LENGTH: usize = 32;
+pub const FRAME_LEN: usize = 32;
 
 /// A message between the agent and the guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Frame {
     /// From the agent: a liveness check.
-    Ask,
+    Ping,
     /// From the agent: the server may write in `epoch` until `until`, and must then be killed.
     Arm { epoch: Epoch, until: ClockReading },
     /// From the agent: the server of `epoch` has stopped, so its deadline no longer applies.
@@ -23,7 +23,7 @@ pub enum Frame {
     Armed { epoch: Epoch, until: ClockReading },
     /// From the guard: it is not armed. It has fenced epoch `fenced` and all earlier ones; 0 means none.
     Idle { fenced: Epoch },
-    /// From the agent: at the deadline, freeze the server, and kill it only at `kill_at`. An older guard reads it as `Ask`.
+    /// From the agent: at the deadline, freeze the server, and kill it only at `kill_at`. An older guard reads it as `Ping`.
     Defer { epoch: Epoch, kill_at: ClockReading },
     /// From the guard, only after a `Defer`: the kill is deferred.
     Deferred { epoch: Epoch, is_frozen: bool },
@@ -31,10 +31,10 @@ pub enum Frame {
 
 impl Frame {
     #[must_use]
-    pub fn encode(self) -> [u8; LENGTH] {
+    pub fn encode(self) -> [u8; FRAME_LEN] {
         let none = ClockReading::default();
         let (kind, epoch, until) = match self {
-            Frame::Ask => (1_u32, Epoch(0), none),
+            Frame::Ping => (1_u32, Epoch(0), none),
             Frame::Arm { epoch, until } => (2, epoch, until),
             Frame::Disarm { epoch } => (3, epoch, none),
             Frame::Retire => (4, Epoch(0), none),
@@ -43,7 +43,7 @@ impl Frame {
             Frame::Defer { epoch, kill_at } => (1, epoch, kill_at),
             Frame::Deferred { epoch, is_frozen } => (7 + u32::from(is_frozen), epoch, none),
         };
-        let mut bytes = [0; LENGTH];
+        let mut bytes = [0; FRAME_LEN];
         bytes[..4].copy_from_slice(&VERSION.to_le_bytes());
         bytes[4..8].copy_from_slice(&kind.to_le_bytes());
         bytes[8..16].copy_from_slice(&epoch.0.to_le_bytes());
@@ -55,16 +55,16 @@ impl Frame {
     /// Decodes a frame. Returns `None` if it is invalid or of another version.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Frame> {
-        let bytes: &[u8; LENGTH] = bytes.try_into().ok()?;
-        let half = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let word = |at: usize| u64::from(half(at)) | (u64::from(half(at + 4)) << 32);
-        let epoch = Epoch(word(8));
+        let bytes: &[u8; FRAME_LEN] = bytes.try_into().ok()?;
+        let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+        let u64_at = |at: usize| u64::from(u32_at(at)) | (u64::from(u32_at(at + 4)) << 32);
+        let epoch = Epoch(u64_at(8));
         let until = ClockReading {
-            boot_ns: word(16),
-            raw_ns: word(24),
+            boot_ns: u64_at(16),
+            raw_ns: u64_at(24),
         };
-        match (half(0), half(4)) {
-            (VERSION, 1) if epoch == Epoch(0) => Some(Frame::Ask),
+        match (u32_at(0), u32_at(4)) {
+            (VERSION, 1) if epoch == Epoch(0) => Some(Frame::Ping),
             (VERSION, 1) => Some(Frame::Defer {
                 epoch,
                 kill_at: until,
@@ -89,14 +89,14 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn every_frame_survives_the_way() {
+    fn every_frame_round_trips() {
         let until = ClockReading {
             boot_ns: u64::MAX - 1,
             raw_ns: 0x0102_0304_0506_0708,
         };
         let epoch = Epoch(0x0a0b_0c0d_0e0f_1011);
         for frame in [
-            Frame::Ask,
+            Frame::Ping,
             Frame::Arm { epoch, until },
             Frame::Disarm { epoch },
             Frame::Retire,
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_frame_of_another_version_is_not_read() {
-        let mut bytes = Frame::Ask.encode();
+        let mut bytes = Frame::Ping.encode();
         bytes[0] += 1;
         assert_eq!(Frame::decode(&bytes), None);
     }
@@ -133,7 +133,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_read_of_a_mangled_frame_is_what_stands_in_it(
+        fn corrupted_frame_never_invents_a_deadline(
             bytes in (any::<[u64; 3]>(), 0..2_usize).prop_flat_map(|([epoch, boot_ns, raw_ns], kind)| {
                 let (epoch, until) = (Epoch(epoch), ClockReading { boot_ns, raw_ns });
                 let frame = [Frame::Arm { epoch, until }, Frame::Armed { epoch, until }][kind];
@@ -141,7 +141,7 @@ mod tests {
             }),
         ) {
             let read = Frame::decode(&bytes);
-            prop_assert!(read.is_none() || bytes.len() == LENGTH);
+            prop_assert!(read.is_none() || bytes.len() == FRAME_LEN);
             // A decoded deadline must be exactly the one in the bytes.
             if let Some(Frame::Arm { epoch, until } | Frame::Armed { epoch, until }) = read {
                 let kind = u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);

@@ -7,15 +7,15 @@
 use agent_core::time::ClockReading;
 use std::time::Duration;
 
-/// The fraction of the remaining time that is used as the timeout. The rest allows for [`SLOWEST`], and for the time
+/// The fraction of the remaining time that is used as the timeout. The rest allows for [`MAX_SLOWDOWN`], and for the time
 /// between the two clock readings (a sixteenth of the remaining time).
-const ASKED: (u32, u32) = (5, 6);
+const TIMEOUT_FRACTION: (u32, u32) = (5, 6);
 /// The kernel's timer follows `CLOCK_MONOTONIC`, which time daemons can slow down: `adjtimex` by at most 10% plus 500
 /// ppm, and chronyd by 8.3%. A timeout of 8 units therefore takes less than 9 on `CLOCK_MONOTONIC_RAW`.
-const SLOWEST: (u32, u32) = (9, 8);
+const MAX_SLOWDOWN: (u32, u32) = (9, 8);
 /// A shorter timeout is not worth opening the filter for. This also makes the kernel's rounding down to its tick of 1
 /// to 10 ms irrelevant.
-const SHORTEST: Duration = Duration::from_millis(20);
+const MIN_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A timeout for the kernel's timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,17 +27,17 @@ impl Countdown {
     /// Returns the timeout to request at `now` so that it expires before `deadline`, or `None` if too little time
     /// remains.
     pub(super) fn until(deadline: ClockReading, now: ClockReading) -> Option<Countdown> {
-        let asked = now.until_any(deadline) * ASKED.0 / ASKED.1;
-        if asked < SHORTEST {
+        let timeout = now.until_any(deadline) * TIMEOUT_FRACTION.0 / TIMEOUT_FRACTION.1;
+        if timeout < MIN_TIMEOUT {
             return None;
         }
-        let milliseconds = u32::try_from(asked.as_millis()).ok()?;
+        let milliseconds = u32::try_from(timeout.as_millis()).ok()?;
         Some(Countdown { milliseconds })
     }
 
     /// Returns whether the timeout is certain to expire before `deadline`, if it started at or before `now`.
     pub(super) fn ends_before(self, deadline: ClockReading, now: ClockReading) -> bool {
-        let longest = Duration::from_millis(self.milliseconds.into()) * SLOWEST.0 / SLOWEST.1;
+        let longest = Duration::from_millis(self.milliseconds.into()) * MAX_SLOWDOWN.0 / MAX_SLOWDOWN.1;
         longest < now.until_any(deadline)
     }
 
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_in_time_holds_on_the_slowest_clock_that_a_kernel_allows() {
+    fn timely_renewal_is_safe_on_slowest_clock() {
         let deadline = at(2_000, 2_000);
         let countdown = Countdown::until(deadline, at(0, 0)).expect("two seconds remain");
         assert_eq!(countdown.milliseconds(), 1_666);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_that_was_held_up_between_the_clock_and_the_kernel_does_not_count() {
+    fn delayed_renewal_is_not_activated() {
         let deadline = at(2_000, 2_000);
         let countdown = Countdown::until(deadline, at(0, 0)).expect("two seconds remain");
         for late in [130, 500, 1_999, 2_000, 60_000] {
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_that_says_less_remains_is_believed() {
+    fn uses_clock_with_less_time_remaining() {
         let deadline = at(2_000, 2_000);
         // Only one of the clocks has counted 900 ms of suspend.
         let countdown = Countdown::until(deadline, at(1_400, 500)).expect("600 ms remain");
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_asked_for_at_the_very_end() {
+    fn no_timeout_just_before_deadline() {
         let deadline = at(2_000, 2_000);
         assert!(Countdown::until(deadline, at(1_976, 1_976)).is_some());
         for now in [1_977, 1_999, 2_000, 2_001, 900_000] {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_beyond_all_measure_is_refused() {
+    fn rejects_oversized_timeout() {
         assert_eq!(
             Countdown::until(at(u64::MAX / 1_000_000, u64::MAX / 1_000_000), at(0, 0)),
             None

@@ -22,13 +22,13 @@ pub enum KernelLeaseError {
         "nftables table \"inet {table}\" is owned by another running process, possibly a hung agent; stop \
          that process, then restart the agent"
     )]
-    Taken { table: String },
+    OwnedByOther { table: String },
     /// Another process has removed or changed the table.
     #[error(
         "nftables table \"inet {table}\" was removed or changed by another process ({cause}) and will be \
          recreated"
     )]
-    Disturbed { table: String, cause: Errno },
+    TableChanged { table: String, cause: Errno },
     /// The deadline has passed, or is too close for opening the filter.
     #[error("lease expires too soon to accept clients")]
     TooLate,

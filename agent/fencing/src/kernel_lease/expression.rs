@@ -81,8 +81,8 @@ impl Expressions<'_> {
     }
 
     /// Matches `meta l4proto tcp`, and loads the port into the register.
-    fn tcp_port(&mut self, which: Port) -> &mut Self {
-        let offset = match which {
+    fn tcp_port(&mut self, direction: Port) -> &mut Self {
+        let offset = match direction {
             Port::Source => 0,
             Port::Destination => 2,
         };
@@ -91,26 +91,26 @@ impl Expressions<'_> {
     }
 
     /// `tcp dport PORT`
-    pub(super) fn port_is(&mut self, which: Port, port: u16) -> &mut Self {
-        self.tcp_port(which)
+    pub(super) fn port_is(&mut self, direction: Port, port: u16) -> &mut Self {
+        self.tcp_port(direction)
             .compare(libc::NFT_CMP_EQ, &port.to_be_bytes())
     }
 
     /// `tcp dport @SET`
-    pub(super) fn port_in(&mut self, which: Port, set: &str) -> &mut Self {
-        self.tcp_port(which).lookup(set, |_| {})
+    pub(super) fn port_in(&mut self, direction: Port, set: &str) -> &mut Self {
+        self.tcp_port(direction).lookup(set, |_| {})
     }
 
     /// `tcp dport != @SET`
-    pub(super) fn port_not_in(&mut self, which: Port, set: &str) -> &mut Self {
-        self.tcp_port(which).lookup(set, |m| {
+    pub(super) fn port_not_in(&mut self, direction: Port, set: &str) -> &mut Self {
+        self.tcp_port(direction).lookup(set, |m| {
             m.number(nf::NFTA_LOOKUP_FLAGS, libc::NFT_LOOKUP_F_INV as u32)
         })
     }
 
     /// `tcp dport vmap @MAP`
-    pub(super) fn verdict_by_port(&mut self, which: Port, map: &str) -> &mut Self {
-        self.tcp_port(which)
+    pub(super) fn verdict_by_port(&mut self, direction: Port, map: &str) -> &mut Self {
+        self.tcp_port(direction)
             .lookup(map, |m| m.number(nf::NFTA_LOOKUP_DREG, VERDICT))
     }
 
@@ -123,7 +123,7 @@ impl Expressions<'_> {
     }
 
     /// `ip daddr ADDRESS` (or `saddr`, `ip6`): the server's own address.
-    pub(super) fn own_address_is(&mut self, which: Port, address: std::net::IpAddr) -> &mut Self {
+    pub(super) fn server_address_is(&mut self, direction: Port, address: std::net::IpAddr) -> &mut Self {
         use std::net::IpAddr;
         let protocol = match address {
             IpAddr::V4(_) => libc::NFPROTO_IPV4,
@@ -133,12 +133,12 @@ impl Expressions<'_> {
         // The offsets are those of the source and destination addresses in the IPv4 and IPv6 headers.
         match address {
             IpAddr::V4(address) => {
-                let offset = if matches!(which, Port::Source) { 12 } else { 16 };
+                let offset = if matches!(direction, Port::Source) { 12 } else { 16 };
                 self.load(NETWORK, offset, 4)
                     .compare(libc::NFT_CMP_EQ, &address.octets())
             }
             IpAddr::V6(address) => {
-                let offset = if matches!(which, Port::Source) { 8 } else { 24 };
+                let offset = if matches!(direction, Port::Source) { 8 } else { 24 };
                 self.load(NETWORK, offset, 16)
                     .compare(libc::NFT_CMP_EQ, &address.octets())
             }

@@ -3,9 +3,9 @@
 use super::netfilter::{FAMILY, SUBSYSTEM};
 
 /// The buffer size, which exceeds the largest batch: the creation of the table.
-const ROOM: usize = 8 * 1024;
+const BUFFER_BYTES: usize = 8 * 1024;
 /// `sizeof(struct nlmsghdr)`.
-pub(super) const HEADER: usize = 16;
+pub(super) const NETLINK_HEADER: usize = 16;
 /// `sizeof(struct nfgenmsg)`, which follows the netlink header in each netfilter message.
 pub(super) const FAMILY_HEADER: usize = 4;
 /// `NLA_F_NESTED`: the attribute contains other attributes.
@@ -23,7 +23,7 @@ pub(super) struct Messages {
 impl Messages {
     pub(super) fn new() -> Messages {
         Messages {
-            bytes: Vec::with_capacity(ROOM),
+            bytes: Vec::with_capacity(BUFFER_BYTES),
             sequence: 0,
             confirmations: 0,
         }
@@ -45,15 +45,15 @@ impl Messages {
     }
 
     /// Replaces the buffer's content with one read-only query.
-    pub(super) fn question(&mut self, kind: u16, fill: impl FnOnce(&mut Messages)) {
+    pub(super) fn query(&mut self, kind: u16, fill: impl FnOnce(&mut Messages)) {
         self.restart();
-        self.one(SUBSYSTEM | kind, libc::NLM_F_ACK as u16, FAMILY, 0, fill);
+        self.append_message(SUBSYSTEM | kind, libc::NLM_F_ACK as u16, FAMILY, 0, fill);
     }
 
     /// Starts again, with a request for all matching objects. The end of the list is its confirmation.
     pub(super) fn dump(&mut self, kind: u16, fill: impl FnOnce(&mut Messages)) {
         self.restart();
-        self.one(SUBSYSTEM | kind, libc::NLM_F_DUMP as u16, FAMILY, 0, fill);
+        self.append_message(SUBSYSTEM | kind, libc::NLM_F_DUMP as u16, FAMILY, 0, fill);
         self.confirmations = 1;
     }
 
@@ -61,16 +61,16 @@ impl Messages {
     pub(super) fn batch(&mut self, fill: impl FnOnce(&mut Messages)) {
         self.restart();
         let subsystem = libc::NFNL_SUBSYS_NFTABLES as u16;
-        let edge = libc::AF_UNSPEC as u8;
-        self.one(libc::NFNL_MSG_BATCH_BEGIN as u16, 0, edge, subsystem, |_| {});
+        let batch_family = libc::AF_UNSPEC as u8;
+        self.append_message(libc::NFNL_MSG_BATCH_BEGIN as u16, 0, batch_family, subsystem, |_| {});
         fill(self);
-        self.one(libc::NFNL_MSG_BATCH_END as u16, 0, edge, subsystem, |_| {});
+        self.append_message(libc::NFNL_MSG_BATCH_END as u16, 0, batch_family, subsystem, |_| {});
     }
 
     /// Adds one change to a batch, and requests an acknowledgment for it.
     pub(super) fn change(&mut self, kind: u16, flags: i32, fill: impl FnOnce(&mut Messages)) {
         let flags = (flags | libc::NLM_F_ACK) as u16;
-        self.one(SUBSYSTEM | kind, flags, FAMILY, 0, fill);
+        self.append_message(SUBSYSTEM | kind, flags, FAMILY, 0, fill);
     }
 
     fn restart(&mut self) {
@@ -79,7 +79,7 @@ impl Messages {
         self.confirmations = 0;
     }
 
-    fn one(&mut self, kind: u16, flags: u16, family: u8, resource: u16, fill: impl FnOnce(&mut Messages)) {
+    fn append_message(&mut self, kind: u16, flags: u16, family: u8, resource: u16, fill: impl FnOnce(&mut Messages)) {
         let start = self.bytes.len();
         self.confirmations += usize::from(flags & libc::NLM_F_ACK as u16 != 0);
         self.bytes.extend([0; 4]);
@@ -112,7 +112,7 @@ impl Messages {
     }
 
     /// Appends a 64-bit attribute in network byte order.
-    pub(super) fn long_number(&mut self, kind: u16, value: u64) {
+    pub(super) fn number_u64(&mut self, kind: u16, value: u64) {
         self.bytes_of(kind, &value.to_be_bytes());
     }
 
@@ -145,7 +145,7 @@ impl Messages {
 
 /// One message from the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Answer<'a> {
+pub(super) struct KernelReply<'a> {
     /// `nlmsg_type`.
     pub(super) kind: u16,
     pub(super) sequence: u32,
@@ -153,7 +153,7 @@ pub(super) struct Answer<'a> {
     pub(super) body: &'a [u8],
 }
 
-impl Answer<'_> {
+impl KernelReply<'_> {
     /// For `NLMSG_ERROR` and `NLMSG_DONE`: the error, 0 for a confirmation. `None` for any other message.
     pub(super) fn errno(&self) -> Option<i32> {
         if ![libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&i32::from(self.kind)) {
@@ -169,18 +169,18 @@ impl Answer<'_> {
 }
 
 /// Splits a datagram from the kernel into its messages.
-pub(super) fn answers(datagram: &[u8]) -> impl Iterator<Item = Answer<'_>> {
+pub(super) fn parse_replies(datagram: &[u8]) -> impl Iterator<Item = KernelReply<'_>> {
     let mut rest = datagram;
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(*rest.first_chunk()?) as usize;
-        let header = rest.get(..HEADER)?;
-        let answer = Answer {
+        let header = rest.get(..NETLINK_HEADER)?;
+        let reply = KernelReply {
             kind: u16::from_ne_bytes([header[4], header[5]]),
             sequence: u32::from_ne_bytes([header[8], header[9], header[10], header[11]]),
-            body: rest.get(HEADER..length)?,
+            body: rest.get(NETLINK_HEADER..length)?,
         };
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(answer)
+        Some(reply)
     })
 }
 
@@ -211,14 +211,14 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn a_batch_is_laid_out_byte_for_byte_as_the_kernel_reads_it() {
+    fn batch_matches_kernel_byte_layout() {
         let mut messages = Messages::new();
         messages.batch(|m| {
             m.change(nf::message::NEWSETELEM, libc::NLM_F_CREATE, |m| {
                 m.text(nf::NFTA_SET_ELEM_LIST_TABLE, "t");
                 m.nest(nf::NFTA_SET_ELEM_LIST_ELEMENTS, |m| {
                     m.nest(nf::NFTA_LIST_ELEM, |m| {
-                        m.long_number(nf::NFTA_SET_ELEM_TIMEOUT, 500)
+                        m.number_u64(nf::NFTA_SET_ELEM_TIMEOUT, 500)
                     });
                 });
             });
@@ -240,13 +240,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_back() {
+    fn attributes_round_trip() {
         let mut messages = Messages::new();
-        messages.question(nf::message::GETTABLE, |m| {
+        messages.query(nf::message::GETTABLE, |m| {
             m.text(nf::NFTA_TABLE_NAME, "a name");
             m.nest(nf::NFTA_TABLE_USERDATA, |m| m.number(7, 9));
         });
-        let read: Vec<Answer> = answers(messages.bytes()).collect();
+        let read: Vec<KernelReply> = parse_replies(messages.bytes()).collect();
         assert_eq!(read.len(), 1);
         assert_eq!(read[0].sequence, messages.sequence());
         let attributes = &read[0].body[FAMILY_HEADER..];
@@ -260,49 +260,49 @@ mod tests {
     }
 
     #[test]
-    fn mangled_answers_are_neither_confirmations_nor_a_panic() {
+    fn corrupted_reply_is_never_an_acknowledgment() {
         for length in 0..64_u32 {
             let mut bytes = vec![0xff; 40];
             bytes[..4].copy_from_slice(&length.to_ne_bytes());
             bytes[4..6].copy_from_slice(&(libc::NLMSG_ERROR as u16).to_ne_bytes());
-            for answer in answers(&bytes) {
-                assert_ne!(answer.errno(), Some(0));
-                let _ = attribute(answer.body, 1);
+            for reply in parse_replies(&bytes) {
+                assert_ne!(reply.errno(), Some(0));
+                let _ = attribute(reply.body, 1);
             }
         }
-        assert_eq!(answers(&[]).next(), None);
+        assert_eq!(parse_replies(&[]).next(), None);
         assert_eq!(attribute(&[0, 0, 1, 0], 1), None);
     }
 
     /// Runs every parser on each message of a datagram.
     fn read_all(datagram: &[u8]) -> Vec<(Option<i32>, usize)> {
         let mut read = Vec::new();
-        for answer in answers(datagram) {
-            let attributes = answer.body.get(FAMILY_HEADER..).unwrap_or_default();
+        for reply in parse_replies(datagram) {
+            let attributes = reply.body.get(FAMILY_HEADER..).unwrap_or_default();
             for kind in 0..8 {
                 if let Some(value) = attribute(attributes, kind) {
                     let _ = (text(value), super::super::ruleset::comment_text(value));
                     assert!(value.len() <= attributes.len());
                 }
             }
-            read.push((answer.errno(), answer.body.len()));
+            read.push((reply.errno(), reply.body.len()));
         }
         read
     }
 
     #[test]
-    fn the_lowest_error_number_is_an_error_and_not_a_panic() {
+    fn minimum_errno_does_not_panic() {
         let mut bytes = 20_u32.to_ne_bytes().to_vec();
         bytes.extend((libc::NLMSG_ERROR as u16).to_ne_bytes());
         bytes.extend([0; 10]);
         bytes.extend(i32::MIN.to_ne_bytes());
-        let codes: Vec<_> = answers(&bytes).map(|answer| answer.errno()).collect();
+        let codes: Vec<_> = parse_replies(&bytes).map(|reply| reply.errno()).collect();
         assert_eq!(codes, [Some(i32::MIN)]);
     }
 
     proptest! {
         #[test]
-        fn answers_of_any_form_are_taken_apart_within_their_bounds(
+        fn arbitrary_replies_parse_within_bounds(
             datagram in prop_oneof![
                 proptest::collection::vec(any::<u8>(), 0..200),
                 Just(()).prop_flat_map(|()| {
@@ -310,22 +310,22 @@ mod tests {
                     messages.batch(|m| {
                         m.change(nf::message::NEWSETELEM, libc::NLM_F_CREATE, |m| {
                             m.text(nf::NFTA_SET_ELEM_LIST_TABLE, "t");
-                            m.nest(nf::NFTA_SET_ELEM_LIST_ELEMENTS, |m| m.long_number(nf::NFTA_SET_ELEM_TIMEOUT, 5));
+                            m.nest(nf::NFTA_SET_ELEM_LIST_ELEMENTS, |m| m.number_u64(nf::NFTA_SET_ELEM_TIMEOUT, 5));
                         });
                     });
                     mangled::bytes(messages.bytes())
                 }),
             ],
         ) {
-            let bodies: usize = read_all(&datagram).iter().map(|(_, length)| length + HEADER).sum();
+            let bodies: usize = read_all(&datagram).iter().map(|(_, length)| length + NETLINK_HEADER).sum();
             prop_assert!(bodies <= datagram.len());
         }
 
         #[test]
-        fn a_mangled_refusal_never_becomes_a_confirmation_unless_its_number_is_zero(
+        fn corrupted_error_never_becomes_acknowledgment(
             code in 1..4096_i32,
             faults in Just(()).prop_flat_map(|()| mangled::bytes_once(&[0; 36])),
-            struck in any::<proptest::sample::Index>(),
+            position in any::<proptest::sample::Index>(),
         ) {
             // `struct nlmsgerr`: the error, then the header of the rejected message.
             let mut bytes = 36_u32.to_ne_bytes().to_vec();
@@ -334,11 +334,11 @@ mod tests {
             bytes.extend((-code).to_ne_bytes());
             bytes.extend([0; 16]);
             // Corrupt any byte except those of the error number.
-            let at = struck.index(bytes.len());
+            let at = position.index(bytes.len());
             if !(16..20).contains(&at) {
                 bytes[at] ^= faults.first().copied().unwrap_or(1) | 1;
             }
-            prop_assert!(answers(&bytes).all(|answer| answer.errno() != Some(0)));
+            prop_assert!(parse_replies(&bytes).all(|reply| reply.errno() != Some(0)));
         }
     }
 }

@@ -2,7 +2,7 @@
 //! expire before its lease. A server whose agent is frozen, starved or dead therefore stops replying.
 //!
 //! It is built on nf_tables. Packets to and from the server's port pass only while a set contains that port, and the
-//! kernel removes the element when its timeout expires. The agent uses netlink directly ([`Gate`]), so a renewal
+//! kernel removes the element when its timeout expires. The agent uses netlink directly ([`PacketFilter`]), so a renewal
 //! involves no `nft` program, disk access or memory allocation. [`KernelLease`] provides the same for threads that must
 //! not block. `ruleset.rs` describes the table, and `docs/safety.md` has the proof and its limits.
 //!
@@ -18,11 +18,11 @@
 mod countdown;
 mod error;
 mod expression;
-mod gate;
-mod keeper;
+mod filter;
+mod worker;
 mod message;
 mod netfilter;
-mod place;
+mod table_id;
 mod redirect;
 mod ruleset;
 mod saved_copies;
@@ -30,9 +30,9 @@ mod socket;
 mod start;
 
 pub use error::KernelLeaseError;
-pub use gate::{Clock, Gate, GateState};
-pub use keeper::{KernelLease, Standing, Wanted};
-pub use place::Place;
+pub use filter::{Clock, PacketFilter, PacketFilterState};
+pub use worker::{KernelLease, FilterStatus, FilterState};
+pub use table_id::TableId;
 pub use redirect::{Redirect, Redirects};
 pub use saved_copies::remove_saved_copies;
-pub use start::{KernelLeaseStartError, KernelLeasing, probe};
+pub use start::{KernelLeaseStartError, KernelLeaseSetup, probe};

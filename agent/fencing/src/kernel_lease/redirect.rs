@@ -9,7 +9,7 @@
 use super::expression::{Expressions, Port};
 use super::message::Messages;
 use super::netfilter::{self as nf, message};
-use super::place::digest_of;
+use super::table_id::state_dir_digest;
 use super::saved_copies::reset_rules;
 use super::socket::Netlink;
 use nix::errno::Errno;
@@ -32,18 +32,18 @@ pub struct Redirects {
 impl Redirects {
     /// Returns the redirects of the agent that uses `state_dir`.
     #[must_use]
-    pub fn of(state_dir: &Path) -> Redirects {
+    pub fn for_agent(state_dir: &Path) -> Redirects {
         Redirects {
-            table: format!("pgctl_forward_{}", digest_of(state_dir)),
+            table: format!("pgctl_forward_{}", state_dir_digest(state_dir)),
         }
     }
 
     /// Returns whether the table exists. Reloading a firewall can remove it.
     #[must_use]
-    pub fn exist(&self) -> bool {
+    pub fn table_exists(&self) -> bool {
         let mut messages = Messages::new();
-        messages.question(message::GETTABLE, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
-        Netlink::open().is_ok_and(|mut netlink| netlink.ask(&messages, |_| {}).is_ok())
+        messages.query(message::GETTABLE, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
+        Netlink::open().is_ok_and(|mut netlink| netlink.request(&messages, |_| {}).is_ok())
     }
 
     /// Replaces all redirects atomically. Established connections keep their destination, unless no redirect is left.
@@ -51,7 +51,7 @@ impl Redirects {
     /// # Errors
     /// Returns the kernel's error, such as `EPERM` without `CAP_NET_ADMIN`.
     pub fn set(&self, redirects: &[Redirect]) -> Result<(), Errno> {
-        if redirects.is_empty() && !self.exist() {
+        if redirects.is_empty() && !self.table_exists() {
             return Ok(());
         }
         let table = |m: &mut Messages, kind, flags| {
@@ -74,7 +74,7 @@ impl Redirects {
                 }
             }
         });
-        Netlink::open()?.ask(&messages, |_| {})
+        Netlink::open()?.request(&messages, |_| {})
     }
 
     fn chain(&self, m: &mut Messages, name: &str, hook: i32) {
@@ -98,7 +98,7 @@ impl Redirects {
                 rule.port_is(Port::Destination, redirect.from.port());
                 match redirect.from.ip() {
                     address if address.is_unspecified() => rule.is_for_this_host(),
-                    address => rule.own_address_is(Port::Destination, address),
+                    address => rule.server_address_is(Port::Destination, address),
                 };
                 // Match only SYN packets, because connection tracking treats the first packet that it sees of an older
                 // connection as new.

@@ -31,7 +31,7 @@ use super::countdown::Countdown;
 use super::expression::{Expressions, Port, jump_to};
 use super::message::Messages;
 use super::netfilter::{self as nf, message};
-use super::place::Place;
+use super::table_id::TableId;
 use super::saved_copies::reset_rules;
 
 /// Identifies the table's owner and layout. A table with another layout is replaced, which disconnects the clients of a
@@ -47,35 +47,35 @@ const CREATE_NEW: i32 = libc::NLM_F_CREATE | libc::NLM_F_EXCL;
 
 /// One of the two alternating timers. One is active while the other is being set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum TimerSlot {
     A,
     B,
 }
 
-impl Turn {
-    pub(super) fn other(self) -> Turn {
+impl TimerSlot {
+    pub(super) fn other(self) -> TimerSlot {
         match self {
-            Turn::A => Turn::B,
-            Turn::B => Turn::A,
+            TimerSlot::A => TimerSlot::B,
+            TimerSlot::B => TimerSlot::A,
         }
     }
 
-    fn set(self) -> &'static str {
+    fn set_name(self) -> &'static str {
         match self {
-            Turn::A => "until_a",
-            Turn::B => "until_b",
+            TimerSlot::A => "until_a",
+            TimerSlot::B => "until_b",
         }
     }
 
     pub(super) fn chain(self) -> &'static str {
         match self {
-            Turn::A => "turn_a",
-            Turn::B => "turn_b",
+            TimerSlot::A => "turn_a",
+            TimerSlot::B => "turn_b",
         }
     }
 }
 
-impl Place {
+impl TableId {
     /// Creates the whole table, unarmed.
     pub(super) fn create(&self, m: &mut Messages, flags: u32) {
         self.table_message(m, CREATE_NEW, flags);
@@ -85,18 +85,18 @@ impl Place {
     /// Replaces all rules, and adds missing sets and chains. The sets keep their elements, and so the lease its state.
     pub(super) fn install_rules(&self, m: &mut Messages) {
         reset_rules(m, &self.table);
-        self.set(m, 1, ARMED, 0, false);
-        self.set(m, 2, LEASE, libc::NFT_SET_MAP as u32, true);
-        for (id, turn) in [(3, Turn::A), (4, Turn::B)] {
-            self.set(m, id, turn.set(), libc::NFT_SET_TIMEOUT as u32, false);
-            self.chain(m, turn.chain(), None);
+        self.add_set(m, 1, ARMED, 0, false);
+        self.add_set(m, 2, LEASE, libc::NFT_SET_MAP as u32, true);
+        for (id, slot) in [(3, TimerSlot::A), (4, TimerSlot::B)] {
+            self.add_set(m, id, slot.set_name(), libc::NFT_SET_TIMEOUT as u32, false);
+            self.add_chain(m, slot.chain(), None);
             for port in [Port::Destination, Port::Source] {
-                self.rule(m, turn.chain(), None, |e| e.port_in(port, turn.set()).accept());
+                self.rule(m, slot.chain(), None, |e| e.port_in(port, slot.set_name()).accept());
             }
         }
         let (requests, replies) = (Port::Destination, Port::Source);
         for (chain, port) in [("requests", requests), ("replies", replies)] {
-            self.chain(m, chain, None);
+            self.add_chain(m, chain, None);
             self.rule(m, chain, Some("a standby serves without a lease"), |e| {
                 e.port_not_in(port, ARMED).accept();
             });
@@ -122,10 +122,10 @@ impl Place {
             ("output", libc::NF_INET_LOCAL_OUT, replies, "replies"),
         ];
         for (chain, hook, port, target) in hooks {
-            self.chain(m, chain, Some(hook));
+            self.add_chain(m, chain, Some(hook));
             self.rule(m, chain, None, |e| {
                 if let Some(address) = self.address {
-                    e.own_address_is(port, address);
+                    e.server_address_is(port, address);
                 }
                 e.port_is(port, self.port).jump(target);
             });
@@ -135,12 +135,12 @@ impl Place {
 
     /// Adds the rules that drop packets instead of resetting their connections.
     fn add_suspension(&self, m: &mut Messages) {
-        self.set(m, 5, SUSPENDED, libc::NFT_SET_TIMEOUT as u32, false);
+        self.add_set(m, 5, SUSPENDED, libc::NFT_SET_TIMEOUT as u32, false);
         for (chain, held, port) in [
             ("requests", "held_requests", Port::Destination),
             ("replies", "held_replies", Port::Source),
         ] {
-            self.chain(m, held, None);
+            self.add_chain(m, held, None);
             self.rule(m, held, None, |e| e.port_not_in(port, ARMED).accept());
             self.rule(m, held, None, |e| {
                 e.verdict_by_port(port, LEASE);
@@ -161,7 +161,7 @@ impl Place {
         });
         if milliseconds > 0 {
             self.element(m, message::NEWSETELEM, CREATE_NEW, SUSPENDED, |m| {
-                m.long_number(nf::NFTA_SET_ELEM_TIMEOUT, milliseconds);
+                m.number_u64(nf::NFTA_SET_ELEM_TIMEOUT, milliseconds);
             });
         }
     }
@@ -176,33 +176,33 @@ impl Place {
         m.change(message::DELTABLE, 0, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
     }
 
-    /// Sets the timer `turn`, which must be inactive.
-    pub(super) fn set_timer(&self, m: &mut Messages, turn: Turn, countdown: Countdown) {
+    /// Sets the timer `slot`, which must be inactive.
+    pub(super) fn set_timer(&self, m: &mut Messages, slot: TimerSlot, countdown: Countdown) {
         // Without a list of elements, this deletes all of them.
         m.change(message::DELSETELEM, 0, |m| {
             m.text(nf::NFTA_SET_ELEM_LIST_TABLE, &self.table);
-            m.text(nf::NFTA_SET_ELEM_LIST_SET, turn.set());
+            m.text(nf::NFTA_SET_ELEM_LIST_SET, slot.set_name());
         });
-        self.element(m, message::NEWSETELEM, CREATE_NEW, turn.set(), |m| {
-            m.long_number(nf::NFTA_SET_ELEM_TIMEOUT, countdown.milliseconds());
+        self.element(m, message::NEWSETELEM, CREATE_NEW, slot.set_name(), |m| {
+            m.number_u64(nf::NFTA_SET_ELEM_TIMEOUT, countdown.milliseconds());
         });
     }
 
-    /// Activates the timer `turn`, replacing the active one if `was_in_force`. The message contains no time, so it is
+    /// Activates the timer `slot`, replacing the active one if `was_active`. The message contains no time, so it is
     /// safe for it to arrive late.
-    pub(super) fn put_in_force(&self, m: &mut Messages, turn: Turn, was_in_force: bool) {
-        if was_in_force {
-            self.put_out_of_force(m);
+    pub(super) fn activate_timer(&self, m: &mut Messages, slot: TimerSlot, was_active: bool) {
+        if was_active {
+            self.deactivate_timer(m);
         }
         self.element(m, message::NEWSETELEM, CREATE_NEW, LEASE, |m| {
             m.nest(nf::NFTA_SET_ELEM_DATA, |m| {
-                m.nest(nf::NFTA_DATA_VERDICT, |m| jump_to(m, turn.chain()));
+                m.nest(nf::NFTA_DATA_VERDICT, |m| jump_to(m, slot.chain()));
             });
         });
     }
 
     /// Deactivates the active timer.
-    pub(super) fn put_out_of_force(&self, m: &mut Messages) {
+    pub(super) fn deactivate_timer(&self, m: &mut Messages) {
         self.element(m, message::DELSETELEM, 0, LEASE, |_| {});
     }
 
@@ -217,18 +217,18 @@ impl Place {
     }
 
     /// Queries the table's attributes.
-    pub(super) fn ask_table(&self, m: &mut Messages) {
-        m.question(message::GETTABLE, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
+    pub(super) fn query_table(&self, m: &mut Messages) {
+        m.query(message::GETTABLE, |m| m.text(nf::NFTA_TABLE_NAME, &self.table));
     }
 
     /// Queries whether the filter is armed.
-    pub(super) fn ask_armed(&self, m: &mut Messages) {
-        m.question(message::GETSETELEM, |m| self.element_body(m, ARMED, |_| {}));
+    pub(super) fn query_armed(&self, m: &mut Messages) {
+        m.query(message::GETSETELEM, |m| self.element_body(m, ARMED, |_| {}));
     }
 
     /// Queries which timer is active.
-    pub(super) fn ask_in_force(&self, m: &mut Messages) {
-        m.question(message::GETSETELEM, |m| self.element_body(m, LEASE, |_| {}));
+    pub(super) fn query_active_timer(&self, m: &mut Messages) {
+        m.query(message::GETSETELEM, |m| self.element_body(m, LEASE, |_| {}));
     }
 
     fn table_message(&self, m: &mut Messages, create: i32, flags: u32) {
@@ -239,7 +239,7 @@ impl Place {
         });
     }
 
-    fn set(&self, m: &mut Messages, id: u32, name: &str, flags: u32, verdicts: bool) {
+    fn add_set(&self, m: &mut Messages, id: u32, name: &str, flags: u32, verdicts: bool) {
         m.change(message::NEWSET, CREATE, |m| {
             m.text(nf::NFTA_SET_TABLE, &self.table);
             m.text(nf::NFTA_SET_NAME, name);
@@ -253,7 +253,7 @@ impl Place {
         });
     }
 
-    fn chain(&self, m: &mut Messages, name: &str, hook: Option<i32>) {
+    fn add_chain(&self, m: &mut Messages, name: &str, hook: Option<i32>) {
         m.change(message::NEWCHAIN, CREATE, |m| {
             m.text(nf::NFTA_CHAIN_TABLE, &self.table);
             m.text(nf::NFTA_CHAIN_NAME, name);
@@ -269,8 +269,8 @@ impl Place {
         });
     }
 
-    fn rule(&self, m: &mut Messages, chain: &str, why: Option<&str>, fill: impl FnOnce(&mut Expressions)) {
-        self.rule_with(m, libc::NLM_F_APPEND, chain, why, fill);
+    fn rule(&self, m: &mut Messages, chain: &str, rule_comment: Option<&str>, fill: impl FnOnce(&mut Expressions)) {
+        self.rule_with(m, libc::NLM_F_APPEND, chain, rule_comment, fill);
     }
 
     /// Without `NLM_F_APPEND`, the rule becomes the first of its chain.
@@ -279,15 +279,15 @@ impl Place {
         m: &mut Messages,
         flags: i32,
         chain: &str,
-        why: Option<&str>,
+        rule_comment: Option<&str>,
         fill: impl FnOnce(&mut Expressions),
     ) {
         m.change(message::NEWRULE, libc::NLM_F_CREATE | flags, |m| {
             m.text(nf::NFTA_RULE_TABLE, &self.table);
             m.text(nf::NFTA_RULE_CHAIN, chain);
             m.nest(nf::NFTA_RULE_EXPRESSIONS, |m| fill(&mut Expressions(m)));
-            if let Some(why) = why {
-                comment(m, nf::NFTA_RULE_USERDATA, why);
+            if let Some(rule_comment) = rule_comment {
+                comment(m, nf::NFTA_RULE_USERDATA, rule_comment);
             }
         });
     }

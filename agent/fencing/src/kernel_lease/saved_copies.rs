@@ -58,19 +58,19 @@ pub fn remove_saved_copies() -> std::io::Result<()> {
         return Ok(());
     }
     let mut last_error = None;
-    let mut check = move || {
+    let mut check_once = move || {
         let error = remove_copies(&mut netlink, &mut messages).err();
         if let Some(error) = error.filter(|_| error != last_error) {
             tracing::warn!(%error, "could not remove saved copies of pgctl's nftables tables");
         }
         last_error = error;
     };
-    check();
+    check_once();
     let thread = std::thread::Builder::new().name("nft-copies".to_owned());
     let started = thread.spawn(move || {
         loop {
             std::thread::sleep(CHECK_INTERVAL);
-            check();
+            check_once();
         }
     });
     started.map(drop)
@@ -85,10 +85,10 @@ fn remove_copies(netlink: &mut Netlink, messages: &mut Messages) -> Result<(), E
         // By handle, because the table's agent may have replaced the copy by now.
         messages.batch(|m| {
             m.change(nf::message::DELTABLE, 0, |m| {
-                m.long_number(nf::NFTA_TABLE_HANDLE, handle);
+                m.number_u64(nf::NFTA_TABLE_HANDLE, handle);
             });
         });
-        match netlink.ask(messages, |_| {}) {
+        match netlink.request(messages, |_| {}) {
             Ok(()) => tracing::warn!(
                 table,
                 "removed an nftables table that was loaded from saved rules; delete it from the firewall configuration"
@@ -104,7 +104,7 @@ fn remove_copies(netlink: &mut Netlink, messages: &mut Messages) -> Result<(), E
 fn tables(netlink: &mut Netlink, messages: &mut Messages) -> Result<Vec<(String, u64)>, Errno> {
     let mut found = Vec::new();
     messages.dump(nf::message::GETTABLE, |_| {});
-    netlink.ask(messages, |answer| {
+    netlink.request(messages, |answer| {
         let attributes = answer.body.get(FAMILY_HEADER..).unwrap_or_default();
         let name = attribute(attributes, nf::NFTA_TABLE_NAME).and_then(message::text);
         let handle = attribute(attributes, nf::NFTA_TABLE_HANDLE).and_then(<[u8]>::first_chunk);
@@ -121,7 +121,7 @@ fn is_copy(netlink: &mut Netlink, messages: &mut Messages, table: &str) -> Resul
         m.text(nf::NFTA_RULE_TABLE, table);
         m.text(nf::NFTA_RULE_CHAIN, CHAIN);
     });
-    netlink.ask(messages, |answer| {
+    netlink.request(messages, |answer| {
         let attributes = answer.body.get(FAMILY_HEADER..).unwrap_or_default();
         let text = |kind| attribute(attributes, kind).and_then(message::text);
         let user_data = attribute(attributes, nf::NFTA_RULE_USERDATA);

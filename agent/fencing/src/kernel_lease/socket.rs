@@ -1,17 +1,17 @@
 //! The netlink socket. The kernel processes each message before the send call returns.
 
-use super::message::{self, Answer, Messages};
+use super::message::{self, KernelReply, Messages};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 use std::os::fd::{AsRawFd, OwnedFd};
 
 /// Larger than any reply to these messages. A truncated reply does not count as an acknowledgment.
-const ROOM: usize = 16 * 1024;
+const BUFFER_BYTES: usize = 16 * 1024;
 
 /// A `NETLINK_NETFILTER` socket in the network namespace of the thread that opened it.
 pub(super) struct Netlink {
     socket: OwnedFd,
-    room: Box<[u8]>,
+    buffer: Box<[u8]>,
 }
 
 impl Netlink {
@@ -24,11 +24,11 @@ impl Netlink {
         )?;
         Ok(Netlink {
             socket,
-            room: vec![0; ROOM].into_boxed_slice(),
+            buffer: vec![0; BUFFER_BYTES].into_boxed_slice(),
         })
     }
 
-    /// Sends the messages, and checks that the kernel has acknowledged each. `found` receives all other replies.
+    /// Sends the messages, and checks that the kernel has acknowledged each. `on_reply` receives all other replies.
     ///
     /// The kernel processes the messages within the send call, so the replies are queued when it returns, and a missing
     /// reply means no acknowledgment. That call blocks while another process changes rules in the same network
@@ -37,33 +37,33 @@ impl Netlink {
     /// # Errors
     /// Returns the kernel's first error, in which case none of a batch was applied. Returns `EBADMSG` if
     /// acknowledgments are missing.
-    pub(super) fn ask(&mut self, messages: &Messages, mut found: impl FnMut(&Answer)) -> Result<(), Errno> {
+    pub(super) fn request(&mut self, messages: &Messages, mut on_reply: impl FnMut(&KernelReply)) -> Result<(), Errno> {
         let fd = self.socket.as_raw_fd();
         let sent = send(fd, messages.bytes(), MsgFlags::empty())?;
         let mut confirmed = 0;
-        let mut failed = None;
+        let mut first_error = None;
         loop {
-            let length = match recv(fd, &mut self.room, MsgFlags::MSG_DONTWAIT) {
+            let length = match recv(fd, &mut self.buffer, MsgFlags::MSG_DONTWAIT) {
                 Ok(length) => length,
                 Err(Errno::EINTR) => continue,
                 Err(Errno::EAGAIN) => break,
                 Err(error) => return Err(error),
             };
-            for answer in message::answers(&self.room[..length]) {
+            for reply in message::parse_replies(&self.buffer[..length]) {
                 // Skip replies to earlier messages, which an error left unread.
-                if answer.sequence != messages.sequence() {
+                if reply.sequence != messages.sequence() {
                     continue;
                 }
-                match answer.errno() {
-                    None => found(&answer),
+                match reply.errno() {
+                    None => on_reply(&reply),
                     Some(0) => confirmed += 1,
                     Some(errno) => {
-                        failed.get_or_insert(Errno::from_raw(errno));
+                        first_error.get_or_insert(Errno::from_raw(errno));
                     }
                 }
             }
         }
-        match failed {
+        match first_error {
             Some(error) => Err(error),
             None if sent == messages.bytes().len() && confirmed == messages.confirmations() => Ok(()),
             None => Err(Errno::EBADMSG),

@@ -1,9 +1,9 @@
 //! Sets up the kernel lease according to the node's configuration and the machine's capabilities.
 
 use super::error::KernelLeaseError;
-use super::gate::{Clock, Gate};
-use super::keeper::KernelLease;
-use super::place::Place;
+use super::filter::{Clock, PacketFilter};
+use super::worker::KernelLease;
+use super::table_id::TableId;
 use crate::FencePolicy;
 use agent_core::time::ClockReading;
 use agent_core::view::{FenceLayer, FenceLayerState};
@@ -12,7 +12,7 @@ use agent_core::view::{FenceLayer, FenceLayerState};
 #[derive(Debug, thiserror::Error)]
 pub enum KernelLeaseStartError {
     #[error("could not set up the kernel lease: {0}")]
-    Gate(#[from] KernelLeaseError),
+    Filter(#[from] KernelLeaseError),
     /// The worker thread could not be created.
     #[error("could not start the kernel lease thread: {0}; raise the thread limit")]
     Thread(std::io::Error),
@@ -20,7 +20,7 @@ pub enum KernelLeaseStartError {
 
 /// The availability of the kernel lease on this node.
 #[derive(Clone, Default)]
-pub enum KernelLeasing {
+pub enum KernelLeaseSetup {
     /// The kernel passes client traffic only while the lease lasts.
     On(KernelLease),
     /// The kernel lease is disabled in the configuration.
@@ -31,36 +31,36 @@ pub enum KernelLeasing {
     Missing(KernelLeaseError),
 }
 
-impl KernelLeasing {
+impl KernelLeaseSetup {
     /// Sets up the kernel lease as `policy` specifies. If it is off, removes any table that an earlier process has
-    /// left. `read` reads the lease clocks.
+    /// left. `read_clock` reads the lease clocks.
     ///
     /// # Errors
     /// With [`FencePolicy::Required`], every failure is an error. With [`FencePolicy::Automatic`], a lack of permission
     /// or kernel support is not.
     pub fn start(
         policy: FencePolicy,
-        place: Place,
-        read: fn() -> ClockReading,
-    ) -> Result<KernelLeasing, KernelLeaseStartError> {
-        let gate = match policy {
+        table_id: TableId,
+        read_clock: fn() -> ClockReading,
+    ) -> Result<KernelLeaseSetup, KernelLeaseStartError> {
+        let filter = match policy {
             FencePolicy::Off => {
-                remove_leftover(place, Box::new(read))?;
-                return Ok(KernelLeasing::Off);
+                remove_leftover(table_id, Box::new(read_clock))?;
+                return Ok(KernelLeaseSetup::Off);
             }
             FencePolicy::Automatic | FencePolicy::Required => {
-                probe(&place, Box::new(read)).and_then(|()| Gate::attach(place, Box::new(read)))
+                probe(&table_id, Box::new(read_clock)).and_then(|()| PacketFilter::attach(table_id, Box::new(read_clock)))
             }
         };
-        match gate {
-            Ok(gate) => KernelLease::start(gate)
-                .map(KernelLeasing::On)
+        match filter {
+            Ok(filter) => KernelLease::start(filter)
+                .map(KernelLeaseSetup::On)
                 .map_err(KernelLeaseStartError::Thread),
             Err(error @ (KernelLeaseError::NotPermitted | KernelLeaseError::Unsupported(_)))
                 if policy == FencePolicy::Automatic =>
             {
                 tracing::warn!(%error, "kernel lease is not available; client traffic is not blocked if the agent hangs");
-                Ok(KernelLeasing::Missing(error))
+                Ok(KernelLeaseSetup::Missing(error))
             }
             Err(error) => Err(error.into()),
         }
@@ -70,22 +70,22 @@ impl KernelLeasing {
     #[must_use]
     pub fn handle(&self) -> Option<&KernelLease> {
         match self {
-            KernelLeasing::On(lease) => Some(lease),
-            KernelLeasing::Off | KernelLeasing::Missing(_) => None,
+            KernelLeaseSetup::On(lease) => Some(lease),
+            KernelLeaseSetup::Off | KernelLeaseSetup::Missing(_) => None,
         }
     }
 }
 
-impl KernelLeasing {
+impl KernelLeaseSetup {
     /// Returns the state for `pgctl status`.
     #[must_use]
     pub fn report(&self) -> FenceLayer {
         let (state, detail) = match self {
-            KernelLeasing::On(lease) => {
-                let standing = lease.standing();
-                match standing.trouble {
-                    Some(trouble) => (FenceLayerState::Missing, trouble.to_string()),
-                    None if standing.protected => (FenceLayerState::On, String::new()),
+            KernelLeaseSetup::On(lease) => {
+                let status = lease.status();
+                match status.last_error {
+                    Some(last_error) => (FenceLayerState::Missing, last_error.to_string()),
+                    None if status.protected => (FenceLayerState::On, String::new()),
                     None => (
                         FenceLayerState::On,
                         "other programs can remove the nftables table: the kernel is older than 6.9"
@@ -93,8 +93,8 @@ impl KernelLeasing {
                     ),
                 }
             }
-            KernelLeasing::Off => (FenceLayerState::Off, String::new()),
-            KernelLeasing::Missing(error) => (FenceLayerState::Missing, error.to_string()),
+            KernelLeaseSetup::Off => (FenceLayerState::Off, String::new()),
+            KernelLeaseSetup::Missing(error) => (FenceLayerState::Missing, error.to_string()),
         };
         FenceLayer { state, detail }
     }
@@ -105,18 +105,18 @@ impl KernelLeasing {
 ///
 /// # Errors
 /// Returns [`KernelLeaseError::NotPermitted`] or [`KernelLeaseError::Unsupported`].
-pub fn probe(place: &Place, clock: Clock) -> Result<(), KernelLeaseError> {
-    let mut gate = Gate::attach(place.beside(), clock)?;
-    let tried = gate.try_timer();
-    gate.remove()?;
-    tried
+pub fn probe(table_id: &TableId, clock: Clock) -> Result<(), KernelLeaseError> {
+    let mut filter = PacketFilter::attach(table_id.for_probe(), clock)?;
+    let result = filter.try_timer();
+    filter.remove()?;
+    result
 }
 
-fn remove_leftover(place: Place, clock: Clock) -> Result<(), KernelLeaseError> {
-    match Gate::find(place, clock) {
-        Ok(Some(gate)) => {
+fn remove_leftover(table_id: TableId, clock: Clock) -> Result<(), KernelLeaseError> {
+    match PacketFilter::find(table_id, clock) {
+        Ok(Some(filter)) => {
             tracing::info!("removing the nftables table of the disabled kernel lease");
-            gate.remove()
+            filter.remove()
         }
         // If rules cannot be created here, none can have been left.
         Ok(None) | Err(KernelLeaseError::NotPermitted | KernelLeaseError::Unsupported(_)) => Ok(()),

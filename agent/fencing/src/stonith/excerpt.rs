@@ -1,31 +1,31 @@
 //! Shortens and redacts a device's output for logs and events.
 
-const KEPT: usize = 500;
+const MAX_CHARS: usize = 500;
 
 /// Returns the end of `output` on one line, with all `secrets` masked.
 pub(super) fn excerpt<'a>(output: &[u8], secrets: impl IntoIterator<Item = &'a str>) -> String {
-    let mut text = on_one_line(&String::from_utf8_lossy(output));
+    let mut text = single_line(&String::from_utf8_lossy(output));
     // Mask after normalizing, so that whitespace or control characters within a secret cannot prevent a match.
     for secret in secrets {
-        let secret = on_one_line(secret);
+        let secret = single_line(secret);
         if !secret.is_empty() {
             text = text.replace(&secret, "***");
         }
     }
-    let skip = text.chars().count().saturating_sub(KEPT);
+    let skip = text.chars().count().saturating_sub(MAX_CHARS);
     text.chars().skip(skip).collect()
 }
 
-fn on_one_line(text: &str) -> String {
-    let shown: String = text
+fn single_line(text: &str) -> String {
+    let printable: String = text
         .chars()
         .filter(|c| c.is_whitespace() || !c.is_control())
         .collect();
-    shown.split_whitespace().collect::<Vec<_>>().join(" ")
+    printable.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Formats the excerpt as the end of an error message.
-pub(super) fn quoted(output: &str) -> String {
+pub(super) fn as_message_suffix(output: &str) -> String {
     if output.is_empty() {
         String::new()
     } else {
@@ -39,7 +39,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_control_character_inside_of_a_secret_does_not_uncover_it() {
+    fn masks_secret_containing_control_characters() {
         assert_eq!(excerpt(b"login with hun\x07ter2", ["hunter2"]), "login with ***");
         assert_eq!(
             excerpt(b"login with two\n  words", ["two words"]),
@@ -57,7 +57,7 @@ mod tests {
         ) {
             let kept = excerpt(&output, ["hunter2", "", "two words"]);
             prop_assert!(!kept.contains("hunter2") && !kept.contains("two words"), "{}", kept);
-            prop_assert!(kept.chars().count() <= KEPT && !kept.chars().any(char::is_control));
+            prop_assert!(kept.chars().count() <= MAX_CHARS && !kept.chars().any(char::is_control));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Fence devices that are controlled over HTTP/1.1, with one call to power off and one to query the status.
 
-use super::{Answer, DeviceError, Power, excerpt};
+use super::{DeviceReply, DeviceError, Power, excerpt};
 use crate::{HttpCall, is_secret, load_ca_file};
 use agent_core::redact;
 use agent_core::units::Size;
@@ -9,13 +9,13 @@ use reqwest::{Client, Method, redirect};
 use std::path::Path;
 use std::time::Duration;
 
-const READ_AT_MOST: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-pub(super) async fn order(call: &HttpCall, deadline: Duration) -> Result<Answer, DeviceError> {
-    let (status, body) = within(call, &call.method, &call.url, "off", deadline).await?;
-    let output = told(call, status, &body);
+pub(super) async fn request_power_off(call: &HttpCall, deadline: Duration) -> Result<DeviceReply, DeviceError> {
+    let (status, body) = call_with_timeout(call, &call.method, &call.url, "off", deadline).await?;
+    let output = describe_response(call, status, &body);
     if status == call.expect {
-        Ok(Answer {
+        Ok(DeviceReply {
             power: None,
             exit_code: None,
             output,
@@ -23,44 +23,44 @@ pub(super) async fn order(call: &HttpCall, deadline: Duration) -> Result<Answer,
     } else {
         Err(DeviceError::Failed {
             device: redact::text(&call.url),
-            doing: "off",
-            how: format!("status {status} instead of {}", call.expect),
+            action: "off",
+            cause: format!("status {status} instead of {}", call.expect),
             output,
         })
     }
 }
 
-pub(super) async fn ask(call: &HttpCall, deadline: Duration) -> Result<(Power, Answer), DeviceError> {
-    let (status, body) = within(call, "GET", &call.status_url, "status", deadline).await?;
-    let output = told(call, status, &body);
+pub(super) async fn query_status(call: &HttpCall, deadline: Duration) -> Result<(Power, DeviceReply), DeviceError> {
+    let (status, body) = call_with_timeout(call, "GET", &call.status_url, "status", deadline).await?;
+    let output = describe_response(call, status, &body);
     // An error status is no information about the machine, unless it is configured to mean "off".
     if status != call.status_expect && status >= 400 {
         return Err(DeviceError::Failed {
             device: redact::text(&call.status_url),
-            doing: "status",
-            how: format!("status {status}"),
+            action: "status",
+            cause: format!("status {status}"),
             output,
         });
     }
     let text = String::from_utf8_lossy(&body);
-    let says_so = call
+    let body_matches = call
         .status_contains
         .as_ref()
-        .is_none_or(|wanted| text.contains(wanted));
-    let power = if status == call.status_expect && says_so {
+        .is_none_or(|expected| text.contains(expected));
+    let power = if status == call.status_expect && body_matches {
         Power::Off
     } else {
         Power::On
     };
-    let answer = Answer {
+    let reply = DeviceReply {
         power: Some(power),
         exit_code: None,
         output,
     };
-    Ok((power, answer))
+    Ok((power, reply))
 }
 
-fn told(call: &HttpCall, status: u16, body: &[u8]) -> String {
+fn describe_response(call: &HttpCall, status: u16, body: &[u8]) -> String {
     let secrets = call
         .headers
         .iter()
@@ -70,23 +70,23 @@ fn told(call: &HttpCall, status: u16, body: &[u8]) -> String {
     format!("HTTP {status} {body}").trim_end().to_owned()
 }
 
-async fn within(
+async fn call_with_timeout(
     call: &HttpCall,
     method: &str,
     url: &str,
-    doing: &'static str,
+    action: &'static str,
     deadline: Duration,
 ) -> Result<(u16, Vec<u8>), DeviceError> {
-    let answer = tokio::time::timeout(deadline, exchange(call, method, url)).await;
-    let answer = answer.map_err(|_| DeviceError::TooLate {
+    let reply = tokio::time::timeout(deadline, exchange(call, method, url)).await;
+    let reply = reply.map_err(|_| DeviceError::Timeout {
         device: redact::text(url),
-        doing,
+        action,
         deadline,
     })?;
-    answer.map_err(|error| DeviceError::Failed {
+    reply.map_err(|error| DeviceError::Failed {
         device: redact::text(url),
-        doing,
-        how: format!("{error:#}"),
+        action,
+        cause: format!("{error:#}"),
         output: String::new(),
     })
 }
@@ -102,9 +102,9 @@ async fn exchange(call: &HttpCall, method: &str, url: &str) -> anyhow::Result<(u
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(reqwest::Error::without_url)? {
         ensure!(
-            body.len() + chunk.len() <= READ_AT_MOST,
+            body.len() + chunk.len() <= MAX_RESPONSE_BYTES,
             "response exceeds {}",
-            Size(READ_AT_MOST as u64)
+            Size(MAX_RESPONSE_BYTES as u64)
         );
         body.extend_from_slice(&chunk);
     }

@@ -6,7 +6,7 @@
 mod excerpt;
 mod http;
 #[cfg(test)]
-mod noise_tests;
+mod fuzz_tests;
 mod program;
 #[cfg(test)]
 mod tests;
@@ -15,7 +15,7 @@ use crate::{FenceDevice, FenceMethod};
 use std::time::{Duration, Instant};
 
 /// The delay between status queries while waiting for the machine to be off.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A machine's power state, as reported by a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum Power {
 
 /// The result of one request to a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct DeviceReply {
     /// `None` for a power-off request, which reports no state.
     pub power: Option<Power>,
     /// The program's exit code; `None` for HTTP.
@@ -45,18 +45,18 @@ pub enum DeviceError {
     #[error("could not start fence program \"{program}\": {detail}")]
     NotStarted { program: String, detail: String },
     /// The operation did not finish within the deadline.
-    #[error("{device}: action \"{doing}\" timed out after {} s", deadline.as_secs_f32())]
-    TooLate {
+    #[error("{device}: action \"{action}\" timed out after {} s", deadline.as_secs_f32())]
+    Timeout {
         device: String,
-        doing: &'static str,
+        action: &'static str,
         deadline: Duration,
     },
     /// The device reported a failure.
-    #[error("{device}: action \"{doing}\" failed with {how}{}", excerpt::quoted(output))]
+    #[error("{device}: action \"{action}\" failed with {cause}{}", excerpt::as_message_suffix(output))]
     Failed {
         device: String,
-        doing: &'static str,
-        how: String,
+        action: &'static str,
+        cause: String,
         output: String,
     },
     /// The device accepted the power-off request, but the machine stays on.
@@ -67,7 +67,7 @@ pub enum DeviceError {
 
 /// The proof that a machine is off.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Off {
+pub struct PowerOffProof {
     /// The device that was used, without secrets.
     pub device: String,
     pub exit_code: Option<i32>,
@@ -91,75 +91,75 @@ impl Stonith {
     ///
     /// # Errors
     /// Fails if there is no device, or with the last device's error if none responds.
-    pub async fn status(&self, node: &str, deadline: Duration) -> Result<(Power, Off), DeviceError> {
-        let mut last = DeviceError::NoDevice(node.to_owned());
-        for device in self.of(node) {
-            match device.ask(deadline).await {
-                Ok((power, answer)) => return Ok((power, device.proof(answer))),
-                Err(error) => last = error,
+    pub async fn status(&self, node: &str, deadline: Duration) -> Result<(Power, PowerOffProof), DeviceError> {
+        let mut last_error = DeviceError::NoDevice(node.to_owned());
+        for device in self.devices_for(node) {
+            match device.query_status(deadline).await {
+                Ok((power, reply)) => return Ok((power, device.proof(reply))),
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Powers off the machine of `node`, and returns the device's confirmation. Idempotent.
     ///
     /// # Errors
     /// Fails if there is no device, or if none confirms within `deadline`, which applies to each device separately.
-    pub async fn turn_off(&self, node: &str, deadline: Duration) -> Result<Off, DeviceError> {
-        let mut last = DeviceError::NoDevice(node.to_owned());
-        for device in self.of(node) {
+    pub async fn power_off(&self, node: &str, deadline: Duration) -> Result<PowerOffProof, DeviceError> {
+        let mut last_error = DeviceError::NoDevice(node.to_owned());
+        for device in self.devices_for(node) {
             tokio::time::sleep(device.delay).await;
-            match device.turn_off(deadline).await {
-                Ok(off) => return Ok(off),
+            match device.power_off(deadline).await {
+                Ok(proof) => return Ok(proof),
                 Err(error) => {
                     tracing::warn!(node, %error, "fence device could not power off the machine");
-                    last = error;
+                    last_error = error;
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    fn of<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a FenceDevice> {
+    fn devices_for<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a FenceDevice> {
         self.devices.iter().filter(move |device| device.node == node)
     }
 }
 
 impl FenceDevice {
-    async fn turn_off(&self, deadline: Duration) -> Result<Off, DeviceError> {
+    async fn power_off(&self, deadline: Duration) -> Result<PowerOffProof, DeviceError> {
         let begun = Instant::now();
-        self.order(deadline).await?;
+        self.request_power_off(deadline).await?;
         loop {
-            let left = deadline.saturating_sub(begun.elapsed());
-            if left.is_zero() {
-                let (device, after) = (self.shown(), deadline);
+            let remaining = deadline.saturating_sub(begun.elapsed());
+            if remaining.is_zero() {
+                let (device, after) = (self.display_name(), deadline);
                 return Err(DeviceError::StaysOn { device, after });
             }
-            let (power, answer) = self.ask(left).await?;
+            let (power, reply) = self.query_status(remaining).await?;
             if power == Power::Off {
-                return Ok(self.proof(answer));
+                return Ok(self.proof(reply));
             }
-            tokio::time::sleep(ASK_AGAIN.min(left)).await;
+            tokio::time::sleep(STATUS_POLL_INTERVAL.min(remaining)).await;
         }
     }
 
-    async fn order(&self, deadline: Duration) -> Result<Answer, DeviceError> {
+    async fn request_power_off(&self, deadline: Duration) -> Result<DeviceReply, DeviceError> {
         match &self.method {
-            FenceMethod::Agent { .. } | FenceMethod::Command { .. } => program::order(self, deadline).await,
-            FenceMethod::Http(call) => http::order(call, deadline).await,
+            FenceMethod::Agent { .. } | FenceMethod::Command { .. } => program::request_power_off(self, deadline).await,
+            FenceMethod::Http(call) => http::request_power_off(call, deadline).await,
         }
     }
 
-    async fn ask(&self, deadline: Duration) -> Result<(Power, Answer), DeviceError> {
+    async fn query_status(&self, deadline: Duration) -> Result<(Power, DeviceReply), DeviceError> {
         match &self.method {
-            FenceMethod::Agent { .. } | FenceMethod::Command { .. } => program::ask(self, deadline).await,
-            FenceMethod::Http(call) => http::ask(call, deadline).await,
+            FenceMethod::Agent { .. } | FenceMethod::Command { .. } => program::query_status(self, deadline).await,
+            FenceMethod::Http(call) => http::query_status(call, deadline).await,
         }
     }
 
     /// Returns the device's name for messages, without secrets.
-    fn shown(&self) -> String {
+    fn display_name(&self) -> String {
         match &self.method {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
                 program.display().to_string()
@@ -168,11 +168,11 @@ impl FenceDevice {
         }
     }
 
-    fn proof(&self, answer: Answer) -> Off {
-        Off {
-            device: self.shown(),
-            exit_code: answer.exit_code,
-            output: answer.output,
+    fn proof(&self, reply: DeviceReply) -> PowerOffProof {
+        PowerOffProof {
+            device: self.display_name(),
+            exit_code: reply.exit_code,
+            output: reply.output,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! kinds exit with 0 after a successful power-off. For a status query, they exit with 0 if the machine is on and with 2
 //! if it is off.
 
-use super::{Answer, DeviceError, Power, excerpt};
+use super::{DeviceReply, DeviceError, Power, excerpt};
 use crate::{FenceDevice, FenceMethod, is_secret};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,12 +14,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 /// The amount of a program's output that is kept. The rest is discarded.
-const READ_AT_MOST: usize = 64 << 10;
+const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
-pub(super) async fn order(device: &FenceDevice, deadline: Duration) -> Result<Answer, DeviceError> {
+pub(super) async fn request_power_off(device: &FenceDevice, deadline: Duration) -> Result<DeviceReply, DeviceError> {
     let (status, output) = run(device, "off", deadline).await?;
     match status.code() {
-        Some(0) => Ok(Answer {
+        Some(0) => Ok(DeviceReply {
             power: None,
             exit_code: status.code(),
             output,
@@ -28,26 +28,26 @@ pub(super) async fn order(device: &FenceDevice, deadline: Duration) -> Result<An
     }
 }
 
-pub(super) async fn ask(device: &FenceDevice, deadline: Duration) -> Result<(Power, Answer), DeviceError> {
+pub(super) async fn query_status(device: &FenceDevice, deadline: Duration) -> Result<(Power, DeviceReply), DeviceError> {
     let (status, output) = run(device, "status", deadline).await?;
     let power = match status.code() {
         Some(0) => Power::On,
         Some(2) => Power::Off,
         _ => return Err(failed(device, "status", status, output)),
     };
-    let answer = Answer {
+    let reply = DeviceReply {
         power: Some(power),
         exit_code: status.code(),
         output,
     };
-    Ok((power, answer))
+    Ok((power, reply))
 }
 
-fn failed(device: &FenceDevice, doing: &'static str, status: ExitStatus, output: String) -> DeviceError {
+fn failed(device: &FenceDevice, action: &'static str, status: ExitStatus, output: String) -> DeviceError {
     DeviceError::Failed {
-        device: device.shown(),
-        doing,
-        how: status.to_string(),
+        device: device.display_name(),
+        action,
+        cause: status.to_string(),
         output,
     }
 }
@@ -64,7 +64,7 @@ async fn run(
         FenceMethod::Http(_) => (Path::new(""), &[], &none),
     };
     let not_started = |error: std::io::Error| DeviceError::NotStarted {
-        program: device.shown(),
+        program: device.display_name(),
         detail: error.to_string(),
     };
     let mut command = Command::new(program);
@@ -99,21 +99,21 @@ async fn run(
             // A program that does not read its input may still do its work.
             let _ = stdin.write_all(lines.as_bytes()).await;
         }
-        let (out, complaint) = tokio::join!(read(stdout), read(stderr));
+        let (stdout_bytes, stderr_bytes) = tokio::join!(read_limited(stdout), read_limited(stderr));
         let status = child.wait().await.map_err(not_started)?;
-        let output = [out, b" ".to_vec(), complaint].concat();
+        let output = [stdout_bytes, b" ".to_vec(), stderr_bytes].concat();
         Ok((status, output))
     };
-    let ended = tokio::time::timeout(deadline, work).await;
-    let Ok(ended) = ended else {
-        end_group(group);
-        return Err(DeviceError::TooLate {
-            device: device.shown(),
-            doing: action,
+    let finished = tokio::time::timeout(deadline, work).await;
+    let Ok(finished) = finished else {
+        kill_group(group);
+        return Err(DeviceError::Timeout {
+            device: device.display_name(),
+            action,
             deadline,
         });
     };
-    let (status, output) = ended?;
+    let (status, output) = finished?;
     let secrets = options
         .iter()
         .filter(|(name, _)| is_secret(name))
@@ -125,12 +125,12 @@ async fn run(
     ))
 }
 
-async fn read(from: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
+async fn read_limited(from: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut kept = Vec::new();
     let Some(mut from) = from else { return kept };
     let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
-        if kept.len() < READ_AT_MOST {
+        if kept.len() < MAX_OUTPUT_BYTES {
             kept.extend_from_slice(&buffer[..count]);
         }
     }
@@ -138,7 +138,7 @@ async fn read(from: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
 }
 
 /// Kills a program that has timed out, together with its children.
-fn end_group(group: Option<i32>) {
+fn kill_group(group: Option<i32>) {
     let Some(group) = group else { return };
     let group = nix::unistd::Pid::from_raw(group);
     if let Err(error) = nix::sys::signal::killpg(group, nix::sys::signal::Signal::SIGKILL) {

@@ -11,9 +11,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 /// A timeout that no test should reach.
-const AMPLE: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// A timeout for operations that never finish.
-const SHORT: Duration = Duration::from_millis(1_500);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 fn script(dir: &Path, body: &str) -> PathBuf {
     let path = dir.join("device");
@@ -56,16 +56,16 @@ fn device(method: FenceMethod) -> FenceDevice {
 }
 
 #[tokio::test]
-async fn an_agent_turns_off_and_says_so() {
+async fn fence_agent_powers_off_and_confirms() {
     let dir = tempfile::tempdir().expect("a folder");
     let stonith = agent(script(dir.path(), &well_behaved(dir.path())));
-    let (power, _) = stonith.status("n1", AMPLE).await.expect("it answers");
+    let (power, _) = stonith.status("n1", LONG_TIMEOUT).await.expect("it answers");
     assert_eq!(power, Power::On);
     assert!(!dir.path().join("off").exists(), "to ask changes nothing");
-    let off = stonith.turn_off("n1", AMPLE).await.expect("it does");
-    assert_eq!((off.exit_code, off.output.as_str()), (Some(2), "Status: OFF"));
-    let again = stonith.turn_off("n1", AMPLE).await.expect("twice does no harm");
-    assert_eq!(again, off);
+    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("it does");
+    assert_eq!((proof.exit_code, proof.output.as_str()), (Some(2), "Status: OFF"));
+    let again = stonith.power_off("n1", LONG_TIMEOUT).await.expect("twice does no harm");
+    assert_eq!(again, proof);
     let read = std::fs::read_to_string(dir.path().join("read")).expect("what it read");
     for line in [
         "ip=10.0.0.9",
@@ -79,30 +79,30 @@ async fn an_agent_turns_off_and_says_so() {
 }
 
 #[tokio::test]
-async fn a_node_without_a_device_is_an_error_that_says_what_to_do() {
+async fn missing_device_error_has_hint() {
     let error = Stonith::default()
-        .turn_off("n1", AMPLE)
+        .power_off("n1", LONG_TIMEOUT)
         .await
         .expect_err("no device");
     assert!(error.to_string().contains("fencing.devices"), "{error}");
 }
 
 #[tokio::test]
-async fn an_agent_that_only_says_that_it_turned_off_is_not_believed() {
+async fn unconfirmed_power_off_is_an_error() {
     let dir = tempfile::tempdir().expect("a folder");
     let stonith = agent(script(dir.path(), "exit 0"));
     let error = stonith
-        .turn_off("n1", SHORT)
+        .power_off("n1", SHORT_TIMEOUT)
         .await
         .expect_err("the machine is on");
     assert!(
-        matches!(error, DeviceError::StaysOn { .. } | DeviceError::TooLate { .. }),
+        matches!(error, DeviceError::StaysOn { .. } | DeviceError::Timeout { .. }),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn wrong_exit_codes_are_failures_and_secrets_are_not_told() {
+async fn bad_exit_code_fails_with_secrets_masked() {
     let dir = tempfile::tempdir().expect("a folder");
     for code in [1, 2, 3, 127] {
         let stonith = agent(script(
@@ -110,7 +110,7 @@ async fn wrong_exit_codes_are_failures_and_secrets_are_not_told() {
             &format!("echo login with hunter2 refused >&2; exit {code}"),
         ));
         let error = stonith
-            .turn_off("n1", AMPLE)
+            .power_off("n1", LONG_TIMEOUT)
             .await
             .expect_err("it failed")
             .to_string();
@@ -119,7 +119,7 @@ async fn wrong_exit_codes_are_failures_and_secrets_are_not_told() {
     }
     for code in [1, 3, 127] {
         let stonith = agent(script(dir.path(), &format!("exit {code}")));
-        let error = stonith.status("n1", AMPLE).await;
+        let error = stonith.status("n1", LONG_TIMEOUT).await;
         assert!(error.is_err(), "exit code {code} says nothing of the machine");
     }
 }
@@ -128,28 +128,28 @@ async fn wrong_exit_codes_are_failures_and_secrets_are_not_told() {
 async fn an_agent_killed_by_a_signal_is_a_failure() {
     let dir = tempfile::tempdir().expect("a folder");
     let stonith = agent(script(dir.path(), "kill -9 $$"));
-    let error = stonith.turn_off("n1", AMPLE).await.expect_err("it died");
+    let error = stonith.power_off("n1", LONG_TIMEOUT).await.expect_err("it died");
     assert!(matches!(error, DeviceError::Failed { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn garbage_is_cut_short_and_does_not_hurt() {
+async fn garbage_output_is_truncated() {
     let dir = tempfile::tempdir().expect("a folder");
     let stonith = agent(script(dir.path(), "head -c 3000000 /dev/urandom; exit 2"));
-    let (power, off) = stonith.status("n1", AMPLE).await.expect("its exit code is right");
+    let (power, proof) = stonith.status("n1", LONG_TIMEOUT).await.expect("its exit code is right");
     assert_eq!(power, Power::Off);
-    assert!(off.output.chars().count() <= 500, "{}", off.output.len());
+    assert!(proof.output.chars().count() <= 500, "{}", proof.output.len());
 }
 
 #[tokio::test]
-async fn an_agent_that_hangs_is_ended_with_all_that_it_started() {
+async fn hung_agent_is_killed_with_its_children() {
     let dir = tempfile::tempdir().expect("a folder");
-    let mark = dir.path().join("pid");
-    let body = format!("sh -c 'echo $$ > {}; exec sleep 600' & wait", mark.display());
+    let pid_file = dir.path().join("pid");
+    let body = format!("sh -c 'echo $$ > {}; exec sleep 600' & wait", pid_file.display());
     let stonith = agent(script(dir.path(), &body));
-    let error = stonith.turn_off("n1", SHORT).await.expect_err("it hangs");
-    assert!(matches!(error, DeviceError::TooLate { .. }), "{error}");
-    let pid: i32 = std::fs::read_to_string(mark)
+    let error = stonith.power_off("n1", SHORT_TIMEOUT).await.expect_err("it hangs");
+    assert!(matches!(error, DeviceError::Timeout { .. }), "{error}");
+    let pid: i32 = std::fs::read_to_string(pid_file)
         .expect("it had begun")
         .trim()
         .parse()
@@ -161,20 +161,20 @@ async fn an_agent_that_hangs_is_ended_with_all_that_it_started() {
         stat.is_empty() || stat.contains(") Z ")
     };
     while !gone() {
-        assert!(begun.elapsed() < AMPLE, "the fence agent's child is still running");
+        assert!(begun.elapsed() < LONG_TIMEOUT, "the fence agent's child is still running");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test]
-async fn a_program_that_is_not_there_is_a_failure() {
+async fn missing_program_is_an_error() {
     let stonith = agent(PathBuf::from("/nowhere/fence_nothing"));
-    let error = stonith.status("n1", AMPLE).await.expect_err("not there");
+    let error = stonith.status("n1", LONG_TIMEOUT).await.expect_err("not there");
     assert!(matches!(error, DeviceError::NotStarted { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn the_second_device_is_tried_where_the_first_fails() {
+async fn falls_back_to_second_device() {
     let dir = tempfile::tempdir().expect("a folder");
     let good = script(dir.path(), &well_behaved(dir.path()));
     let method = |program: PathBuf| FenceMethod::Agent {
@@ -183,12 +183,12 @@ async fn the_second_device_is_tried_where_the_first_fails() {
     };
     let broken = device(method(PathBuf::from("/nowhere/fence_nothing")));
     let stonith = Stonith::new(vec![broken, device(method(good.clone()))]);
-    let off = stonith.turn_off("n1", AMPLE).await.expect("the second works");
-    assert_eq!(off.device, good.display().to_string());
+    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("the second works");
+    assert_eq!(proof.device, good.display().to_string());
 }
 
 #[tokio::test]
-async fn a_command_is_told_the_node_and_the_action_in_its_environment() {
+async fn command_gets_node_and_action_in_environment() {
     let dir = tempfile::tempdir().expect("a folder");
     let state = dir.path().display().to_string();
     let body = format!(
@@ -200,39 +200,39 @@ async fn a_command_is_told_the_node_and_the_action_in_its_environment() {
     let program = script(dir.path(), &body);
     let arguments = vec!["now".to_owned()];
     let stonith = Stonith::new(vec![device(FenceMethod::Command { program, arguments })]);
-    let off = stonith.turn_off("n1", AMPLE).await.expect("it does");
-    assert_eq!(off.exit_code, Some(2));
+    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("it does");
+    assert_eq!(proof.exit_code, Some(2));
     assert_eq!(
         std::fs::read_to_string(dir.path().join("off")).expect("written"),
         "n1\n"
     );
 }
 
-/// Starts a device that sends `answers` in order, and then repeats the last. Returns its URL.
-async fn http_device(answers: Vec<&'static str>) -> String {
+/// Starts a device that sends `responses` in order, and then repeats the last. Returns its URL.
+async fn http_device(responses: Vec<&'static str>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     tokio::spawn(async move {
-        let mut answers = answers.into_iter().peekable();
+        let mut responses = responses.into_iter().peekable();
         loop {
             let Ok((mut stream, _)) = listener.accept().await else {
                 return;
             };
             let mut request = [0; 4096];
             let _ = stream.read(&mut request).await;
-            let Some(answer) = answers.peek().copied() else {
+            let Some(response) = responses.peek().copied() else {
                 return;
             };
-            if answers.len() > 1 {
-                answers.next();
+            if responses.len() > 1 {
+                responses.next();
             }
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     });
     format!("http://{address}")
 }
 
-const TAKEN: &str = "HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n";
+const ACCEPTED: &str = "HTTP/1.1 202 Accepted\r\ncontent-length: 0\r\n\r\n";
 const IS_ON: &str = "HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\npower=on";
 const IS_OFF: &str = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\npower=off";
 const BROKEN: &str = "HTTP/1.1 500 No\r\ncontent-length: 9\r\n\r\npower=off";
@@ -255,39 +255,39 @@ fn call_with_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
 }
 
 #[tokio::test]
-async fn an_http_device_is_asked_until_it_says_off() {
-    let base = http_device(vec![TAKEN, IS_ON, IS_OFF]).await;
-    let off = call(&base).turn_off("n1", AMPLE).await.expect("it does");
-    assert_eq!((off.exit_code, off.output.as_str()), (None, "HTTP 200 power=off"));
+async fn http_device_is_polled_until_off() {
+    let base = http_device(vec![ACCEPTED, IS_ON, IS_OFF]).await;
+    let proof = call(&base).power_off("n1", LONG_TIMEOUT).await.expect("it does");
+    assert_eq!((proof.exit_code, proof.output.as_str()), (None, "HTTP 200 power=off"));
 }
 
 #[tokio::test]
-async fn an_http_device_that_fails_is_not_believed() {
+async fn failing_http_device_gives_no_proof() {
     let refused = http_device(vec![BROKEN]).await;
     assert!(
-        call(&refused).turn_off("n1", AMPLE).await.is_err(),
+        call(&refused).power_off("n1", LONG_TIMEOUT).await.is_err(),
         "the power-off request was rejected"
     );
-    let blind = http_device(vec![TAKEN, BROKEN]).await;
+    let status_fails = http_device(vec![ACCEPTED, BROKEN]).await;
     assert!(
-        call(&blind).turn_off("n1", AMPLE).await.is_err(),
+        call(&status_fails).power_off("n1", LONG_TIMEOUT).await.is_err(),
         "the status query failed"
     );
     let garbage = http_device(vec!["power=off"]).await;
     assert!(
-        call(&garbage).status("n1", AMPLE).await.is_err(),
+        call(&garbage).status("n1", LONG_TIMEOUT).await.is_err(),
         "that is no HTTP"
     );
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let silent = format!("http://{}", silent.local_addr().expect("an address"));
-    assert!(call(&silent).status("n1", SHORT).await.is_err(), "the device does not respond");
+    assert!(call(&silent).status("n1", SHORT_TIMEOUT).await.is_err(), "the device does not respond");
 }
 
 #[tokio::test]
 async fn a_redirect_is_not_followed() {
     let moved = "HTTP/1.1 302 Found\r\nlocation: /n2\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let base = http_device(vec![moved, IS_OFF]).await;
-    let (power, _) = call(&base).status("n1", AMPLE).await.expect("a response");
+    let (power, _) = call(&base).status("n1", LONG_TIMEOUT).await.expect("a response");
     assert_eq!(power, Power::On);
 }
 
@@ -325,7 +325,7 @@ async fn an_https_device_is_verified_against_the_ca_file() {
     let (plain, plain_pem) = https_device("127.0.0.1", rcgen::IsCa::NoCa).await;
     let (with_ca, with_ca_pem) = https_device("127.0.0.1", ca()).await;
     let (misnamed, misnamed_pem) = https_device("other.example", ca()).await;
-    assert!(call(&plain).status("n1", AMPLE).await.is_err());
+    assert!(call(&plain).status("n1", LONG_TIMEOUT).await.is_err());
     let file = tempfile::NamedTempFile::new().unwrap();
     for (base, pem, trusted) in [
         (&plain, "", false),
@@ -337,7 +337,7 @@ async fn an_https_device_is_verified_against_the_ca_file() {
     ] {
         std::fs::write(file.path(), pem).unwrap();
         let stonith = call_with_ca(base, Some(file.path().to_owned()));
-        let result = stonith.status("n1", AMPLE).await;
+        let result = stonith.status("n1", LONG_TIMEOUT).await;
         assert_eq!(result.is_ok(), trusted, "{result:?}");
     }
 }

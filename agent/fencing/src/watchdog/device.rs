@@ -21,7 +21,7 @@ pub struct KernelWatchdog {
 impl KernelWatchdog {
     /// Refers to the device at `path` without opening it, which would arm it.
     #[must_use]
-    pub fn at(path: &Path) -> KernelWatchdog {
+    pub fn new(path: &Path) -> KernelWatchdog {
         KernelWatchdog {
             path: path.to_owned(),
             open: None,
@@ -36,7 +36,7 @@ impl KernelWatchdog {
 }
 
 impl Device for KernelWatchdog {
-    fn look(&self) -> io::Result<()> {
+    fn check_available(&self) -> io::Result<()> {
         let kind = std::fs::metadata(&self.path)?.file_type();
         if !kind.is_char_device() {
             return Err(io::Error::new(
@@ -49,19 +49,19 @@ impl Device for KernelWatchdog {
     }
 
     fn arm(&mut self, timeout_s: u64) -> io::Result<u64> {
-        self.look()?;
+        self.check_available()?;
         let file = OpenOptions::new().write(true).open(&self.path)?;
         let file = self.open.insert(file);
         let seconds = libc::c_int::try_from(timeout_s).unwrap_or(libc::c_int::MAX);
         // A device with a fixed timeout may still report it.
-        let asked = match call(file, SETTIMEOUT, seconds) {
+        let result = match ioctl_int(file, SETTIMEOUT, seconds) {
             Err(error) if error.raw_os_error() != Some(libc::EOPNOTSUPP) => Err(error),
-            Err(_) | Ok(_) => call(file, GETTIMEOUT, 0),
+            Err(_) | Ok(_) => ioctl_int(file, GETTIMEOUT, 0),
         };
-        match asked {
-            Ok(in_force) => {
-                self.pet()?;
-                Ok(u64::try_from(in_force).unwrap_or(u64::MAX))
+        match result {
+            Ok(effective_s) => {
+                self.keepalive()?;
+                Ok(u64::try_from(effective_s).unwrap_or(u64::MAX))
             }
             Err(error) => {
                 // Opening has armed the device with an unchecked timeout, so disarm it.
@@ -71,8 +71,8 @@ impl Device for KernelWatchdog {
         }
     }
 
-    fn pet(&mut self) -> io::Result<()> {
-        call(self.file()?, KEEPALIVE, 0).map(drop)
+    fn keepalive(&mut self) -> io::Result<()> {
+        ioctl_int(self.file()?, KEEPALIVE, 0).map(drop)
     }
 
     fn close(&mut self) -> io::Result<()> {
@@ -90,7 +90,7 @@ impl Device for KernelWatchdog {
 
 /// Makes an ioctl request with one int, and returns the value that the driver leaves in it.
 #[allow(unsafe_code)]
-fn call(file: &File, request: libc::Ioctl, number: libc::c_int) -> io::Result<libc::c_int> {
+fn ioctl_int(file: &File, request: libc::Ioctl, number: libc::c_int) -> io::Result<libc::c_int> {
     let mut number = number;
     // SAFETY: The descriptor is open while `file` is borrowed. The three requests used here read or write one int,
     // which outlives the call.

@@ -8,7 +8,7 @@
 //! expire.
 
 mod device;
-mod keeper;
+mod worker;
 #[cfg(test)]
 mod tests;
 
@@ -18,21 +18,21 @@ use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
 use agent_core::view::WatchdogReport;
-use keeper::Keeper;
+use worker::WatchdogWorker;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How often the thread checks the lease. It is far shorter than any timeout, so one missed check does not matter.
-const LOOK: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a stop waits for the thread.
-const STOP: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A watchdog device, with the kernel's semantics: opening arms it, and it resets the machine after a timeout without a
 /// keepalive. Closing it other than by [`Device::close`] leaves it armed.
 pub trait Device: Send {
     /// Checks that the device is usable, without opening it.
-    fn look(&self) -> io::Result<()>;
+    fn check_available(&self) -> io::Result<()>;
     /// Opens the device and requests a timeout in seconds. Returns the timeout in effect.
     ///
     /// # Errors
@@ -42,7 +42,7 @@ pub trait Device: Send {
     ///
     /// # Errors
     /// Fails if the device is not open or the driver fails.
-    fn pet(&mut self) -> io::Result<()>;
+    fn keepalive(&mut self) -> io::Result<()>;
     /// Disarms the device.
     ///
     /// # Errors
@@ -54,14 +54,14 @@ pub trait Device: Send {
 
 /// The state of the lease at one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LeaseSight {
+pub struct WatchdogLeaseView {
     pub now: ClockReading,
     /// The epoch that this node holds or last held.
     pub epoch: Epoch,
     /// The send time of the newest renewal that a majority acknowledged. `None` if no lease is valid.
     pub renewed: Option<ClockReading>,
     /// The newest epoch whose server has certainly stopped.
-    pub ended: Epoch,
+    pub fenced_epoch: Epoch,
     /// The timing parameters of the next renewal.
     pub timing: Timing,
 }
@@ -73,36 +73,36 @@ pub struct Watchdog {
 }
 
 struct Shared {
-    desk: Mutex<Desk>,
+    state: Mutex<ThreadState>,
     changed: Condvar,
 }
 
-struct Desk {
+struct ThreadState {
     report: WatchdogReport,
     stop: bool,
-    ended: bool,
+    has_exited: bool,
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Desk> {
-        self.desk.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, ThreadState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Watchdog {
-    /// Starts the thread. `look` returns the current state of the lease.
+    /// Starts the thread. `observe_lease` returns the current state of the lease.
     pub fn start(
         device: Box<dyn Device>,
         timeout_s: u64,
         required: bool,
-        look: impl Fn() -> LeaseSight + Send + 'static,
+        observe_lease: impl Fn() -> WatchdogLeaseView + Send + 'static,
     ) -> io::Result<Watchdog> {
-        let mut keeper = Keeper::new(device, timeout_s, required);
+        let mut worker = WatchdogWorker::new(device, timeout_s, required);
         let shared = Arc::new(Shared {
-            desk: Mutex::new(Desk {
-                report: keeper.report(),
+            state: Mutex::new(ThreadState {
+                report: worker.report(),
                 stop: false,
-                ended: false,
+                has_exited: false,
             }),
             changed: Condvar::new(),
         });
@@ -112,18 +112,18 @@ impl Watchdog {
         std::thread::Builder::new()
             .name("watchdog".to_owned())
             .spawn(move || {
-                agent_ports::hardening::run_this_thread_first();
+                agent_ports::hardening::set_realtime_priority();
                 loop {
-                    keeper.step(&look());
-                    let mut desk = shared.lock();
-                    desk.report = keeper.report();
-                    if !desk.stop {
-                        let waited = shared.changed.wait_timeout(desk, LOOK);
-                        desk = waited.unwrap_or_else(PoisonError::into_inner).0;
+                    worker.step(&observe_lease());
+                    let mut state = shared.lock();
+                    state.report = worker.report();
+                    if !state.stop {
+                        let waited = shared.changed.wait_timeout(state, CHECK_INTERVAL);
+                        state = waited.unwrap_or_else(PoisonError::into_inner).0;
                     }
-                    if desk.stop {
-                        keeper.stop();
-                        desk.ended = true;
+                    if state.stop {
+                        worker.stop();
+                        state.has_exited = true;
                         shared.changed.notify_all();
                         return;
                     }
@@ -140,14 +140,14 @@ impl Watchdog {
 
     /// Disarms the watchdog for a clean stop of the agent, and stops the thread. Waits for at most two seconds.
     pub fn stop(&self) {
-        let mut desk = self.shared.lock();
-        desk.stop = true;
+        let mut state = self.shared.lock();
+        state.stop = true;
         self.shared.changed.notify_all();
         let waited = self
             .shared
             .changed
-            .wait_timeout_while(desk, STOP, |desk| !desk.ended);
-        if waited.is_ok_and(|(desk, _)| !desk.ended) {
+            .wait_timeout_while(state, STOP_TIMEOUT, |state| !state.has_exited);
+        if waited.is_ok_and(|(state, _)| !state.has_exited) {
             tracing::error!("could not close the watchdog in time; this machine may be reset");
         }
     }

@@ -22,7 +22,7 @@ pub enum Origin {
 
 /// An option's effective value and its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InForce {
+pub struct EffectiveOption {
     pub keyword: &'static Keyword,
     pub value: String,
     pub origin: Origin,
@@ -37,21 +37,21 @@ pub struct Environment {
 }
 
 /// The directory of the system-wide service file in Debian's libpq.
-const SYSTEM_FOLDER: &str = "/etc/postgresql-common";
+const SYSTEM_CONFIG_DIR: &str = "/etc/postgresql-common";
 
 impl Environment {
     /// Captures the environment of this process.
     #[must_use]
-    pub fn of_this_process() -> Environment {
+    pub fn current() -> Environment {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             // Variables that are not UTF-8 are ignored.
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let own = nix::unistd::User::from_uid(nix::unistd::geteuid()).ok().flatten();
+        let account = nix::unistd::User::from_uid(nix::unistd::geteuid()).ok().flatten();
         Environment {
             variables: variables.collect(),
-            user: own.as_ref().map(|user| user.name.clone()),
-            home: own.map(|user| user.dir),
+            user: account.as_ref().map(|user| user.name.clone()),
+            home: account.map(|user| user.dir),
         }
     }
 
@@ -59,13 +59,13 @@ impl Environment {
     #[must_use]
     pub fn isolated() -> Environment {
         Environment {
-            user: Environment::of_this_process().user,
+            user: Environment::current().user,
             ..Environment::default()
         }
     }
 
     /// Creates an environment from explicit values.
-    pub fn of(variables: impl IntoIterator<Item = (String, String)>, user: &str, home: &Path) -> Environment {
+    pub fn new(variables: impl IntoIterator<Item = (String, String)>, user: &str, home: &Path) -> Environment {
         Environment {
             variables: variables.into_iter().collect(),
             user: Some(user.to_owned()),
@@ -84,8 +84,8 @@ impl Environment {
         }
     }
 
-    pub(crate) fn system_folder(&self) -> PathBuf {
-        self.variable("PGSYSCONFDIR").unwrap_or(SYSTEM_FOLDER).into()
+    pub(crate) fn system_config_dir(&self) -> PathBuf {
+        self.variable("PGSYSCONFDIR").unwrap_or(SYSTEM_CONFIG_DIR).into()
     }
 }
 
@@ -93,26 +93,26 @@ impl Environment {
 ///
 /// # Errors
 /// The named service is missing or invalid.
-pub fn in_force(given: &Options, environment: &Environment) -> Result<Vec<InForce>, ConninfoError> {
+pub fn effective_options(given: &Options, environment: &Environment) -> Result<Vec<EffectiveOption>, ConninfoError> {
     let mut options = given.clone();
     let service = given.get("service").or_else(|| environment.variable("PGSERVICE"));
-    let mut of_service = None;
+    let mut service_file = None;
     if let Some(service) = service {
         let (file, settings) = service::look_up(service, environment)?;
         for (keyword, value) in settings {
-            options.add(keyword, value);
+            options.set_default(keyword, value);
         }
-        of_service = Some(file);
+        service_file = Some(file);
     }
-    let mut found: Vec<InForce> = KEYWORDS
+    let mut found: Vec<EffectiveOption> = KEYWORDS
         .iter()
         .filter_map(|keyword| {
             let (value, origin) = match options.get(keyword.name) {
                 Some(value) if given.get(keyword.name).is_some() => (value.to_owned(), Origin::String),
-                Some(value) => (value.to_owned(), Origin::Service(of_service.clone()?)),
-                None => otherwise(keyword, environment)?,
+                Some(value) => (value.to_owned(), Origin::Service(service_file.clone()?)),
+                None => fallback_value(keyword, environment)?,
             };
-            Some(InForce {
+            Some(EffectiveOption {
                 keyword,
                 value,
                 origin,
@@ -120,21 +120,21 @@ pub fn in_force(given: &Options, environment: &Environment) -> Result<Vec<InForc
         })
         .collect();
     // The system CAs sign certificates for anyone's hosts, so they prove nothing unless the host name is verified too.
-    let by_system = found
+    let uses_system_roots = found
         .iter()
         .any(|option| option.keyword.name == "sslrootcert" && option.value == "system");
     let mode = found.iter_mut().find(|option| option.keyword.name == "sslmode");
-    if let Some(mode) = mode.filter(|mode| by_system && mode.origin == Origin::BuiltIn) {
+    if let Some(mode) = mode.filter(|mode| uses_system_roots && mode.origin == Origin::BuiltIn) {
         "verify-full".clone_into(&mut mode.value);
     }
     Ok(found)
 }
 
-fn otherwise(keyword: &'static Keyword, environment: &Environment) -> Option<(String, Origin)> {
-    let of_variable =
+fn fallback_value(keyword: &'static Keyword, environment: &Environment) -> Option<(String, Origin)> {
+    let from_variable =
         |name: &'static str| Some((environment.variable(name)?.to_owned(), Origin::Variable(name)));
-    let variable = keyword.variable.and_then(of_variable);
-    let older = || {
+    let variable = keyword.variable.and_then(from_variable);
+    let legacy = || {
         // The obsolete predecessor of `PGSSLMODE`.
         let required = environment.variable("PGREQUIRESSL")?.starts_with('1');
         (keyword.name == "sslmode" && required)
@@ -142,7 +142,7 @@ fn otherwise(keyword: &'static Keyword, environment: &Environment) -> Option<(St
     };
     let built_in = || Some((keyword.default?.to_owned(), Origin::BuiltIn));
     let user = || (keyword.name == "user").then(|| Some((environment.user.clone()?, Origin::User)))?;
-    variable.or_else(older).or_else(built_in).or_else(user)
+    variable.or_else(legacy).or_else(built_in).or_else(user)
 }
 
 #[cfg(test)]
@@ -153,16 +153,16 @@ mod tests {
         let variables = variables
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        Environment::of(variables, "ann", home)
+        Environment::new(variables, "ann", home)
     }
 
-    fn of<'a>(found: &'a [InForce], name: &str) -> Option<(&'a str, &'a Origin)> {
+    fn lookup<'a>(found: &'a [EffectiveOption], name: &str) -> Option<(&'a str, &'a Origin)> {
         let option = found.iter().find(|option| option.keyword.name == name)?;
         Some((&option.value, &option.origin))
     }
 
     #[test]
-    fn the_string_counts_before_its_service_and_that_before_the_environment() {
+    fn string_overrides_service_and_service_overrides_environment() {
         let home = tempfile::tempdir().expect("a temporary directory");
         let file = home.path().join(".pg_service.conf");
         let text = "# mine\n[other]\nhost=x\n[app]\nhost=db1\n port=6000\nuser=app\n\n[more]\nhost=y\n";
@@ -177,37 +177,37 @@ mod tests {
             home.path(),
         );
         let given = Options::parse("user=bob").expect("valid");
-        let found = in_force(&given, &environment).expect("valid options");
+        let found = effective_options(&given, &environment).expect("valid options");
         let service = Origin::Service(file);
-        assert_eq!(of(&found, "user"), Some(("bob", &Origin::String)));
-        assert_eq!(of(&found, "host"), Some(("db1", &service)));
-        assert_eq!(of(&found, "port"), Some(("6000", &service)));
+        assert_eq!(lookup(&found, "user"), Some(("bob", &Origin::String)));
+        assert_eq!(lookup(&found, "host"), Some(("db1", &service)));
+        assert_eq!(lookup(&found, "port"), Some(("6000", &service)));
         assert_eq!(
-            of(&found, "dbname"),
+            lookup(&found, "dbname"),
             Some(("shop", &Origin::Variable("PGDATABASE")))
         );
         assert_eq!(
-            of(&found, "sslmode"),
+            lookup(&found, "sslmode"),
             Some(("require", &Origin::Variable("PGREQUIRESSL")))
         );
         assert_eq!(
-            of(&found, "target_session_attrs"),
+            lookup(&found, "target_session_attrs"),
             Some(("any", &Origin::BuiltIn))
         );
-        assert_eq!(of(&found, "passfile"), None);
+        assert_eq!(lookup(&found, "passfile"), None);
         let missing = Options::parse("service=nobody").expect("valid");
         assert_eq!(
-            in_force(&missing, &environment),
+            effective_options(&missing, &environment),
             Err(ConninfoError::NoService("nobody".to_owned()))
         );
     }
 
     #[test]
-    fn the_machines_authorities_ask_for_the_name_as_well() {
+    fn system_roots_default_to_verify_full() {
         let nowhere = environment(&[], Path::new("/nowhere"));
         let mode = |text: &str| {
-            let found = in_force(&Options::parse(text).expect("valid"), &nowhere).expect("valid options");
-            of(&found, "sslmode").map(|(value, _)| value.to_owned())
+            let found = effective_options(&Options::parse(text).expect("valid"), &nowhere).expect("valid options");
+            lookup(&found, "sslmode").map(|(value, _)| value.to_owned())
         };
         assert_eq!(mode("sslrootcert=system").as_deref(), Some("verify-full"));
         assert_eq!(
@@ -218,14 +218,14 @@ mod tests {
     }
 
     #[test]
-    fn a_service_file_with_a_mistake_is_refused_with_its_line() {
+    fn invalid_service_file_error_names_the_line() {
         let home = tempfile::tempdir().expect("a temporary directory");
         let file = home.path().join("services");
         let environment = environment(&[("PGSERVICEFILE", file.to_str().expect("text"))], home.path());
         let given = Options::parse("service=app").expect("valid");
         let refused = |text: &str| {
             std::fs::write(&file, text).expect("writable");
-            in_force(&given, &environment).expect_err("refused").to_string()
+            effective_options(&given, &environment).expect_err("refused").to_string()
         };
         for (text, expected) in [
             ("[app]\nhost\n", "syntax error in service file"),
@@ -238,7 +238,7 @@ mod tests {
             assert!(why.contains(expected), "{text:?}: {why}");
         }
         std::fs::remove_file(&file).expect("removed");
-        let why = in_force(&given, &environment).expect_err("refused").to_string();
+        let why = effective_options(&given, &environment).expect_err("refused").to_string();
         assert!(why.contains("not found"), "{why}");
     }
 }

@@ -6,7 +6,7 @@ pub enum ConninfoError {
     #[error("missing \"=\" after \"{0}\" in connection info string")]
     NoEqualSign(String),
     #[error("unterminated quoted string in connection info string")]
-    OpenQuote,
+    UnterminatedQuote,
     #[error("invalid connection option \"{0}\"")]
     UnknownOption(String),
     #[error("invalid URI query parameter: \"{0}\"")]
@@ -22,14 +22,14 @@ pub enum ConninfoError {
     #[error("unexpected spaces found in \"{0}\", use percent-encoded spaces (%20) instead")]
     Spaces(String),
     #[error("end of string reached when looking for matching \"]\" in IPv6 host address in URI: \"{0}\"")]
-    OpenBracket(String),
+    UnterminatedBracket(String),
     #[error("IPv6 host address may not be empty in URI: \"{0}\"")]
     EmptyAddress(String),
     #[error("unexpected character \"{found}\" at position {at} in URI (expected \":\" or \"/\"): \"{uri}\"")]
     AfterBracket { found: char, at: usize, uri: String },
     /// libpq accepts arbitrary bytes, but this crate stores values as strings.
     #[error("the value of \"{0}\" is not UTF-8")]
-    NotText(String),
+    NotUtf8(String),
     #[error("definition of service \"{0}\" not found")]
     NoService(String),
     #[error("service file \"{0}\" not found")]
@@ -41,11 +41,11 @@ pub enum ConninfoError {
     #[error("syntax error in service file \"{file}\", line {line}")]
     ServiceSyntax { file: String, line: usize },
     #[error("nested service specifications not supported in service file \"{file}\", line {line}")]
-    ServiceInService { file: String, line: usize },
+    NestedService { file: String, line: usize },
     #[error("LDAP look-ups are not supported: service file \"{file}\", line {line}")]
     Ldap { file: String, line: usize },
     #[error("could not match {given} {what} to {wanted} {to}")]
-    Unequal {
+    ListLengthMismatch {
         given: usize,
         what: &'static str,
         wanted: usize,
@@ -68,11 +68,11 @@ pub enum ConninfoError {
     #[error("min_protocol_version is greater than max_protocol_version")]
     ProtocolRange,
     #[error("negative require_auth method \"{0}\" cannot be mixed with non-negative methods")]
-    NegativeLogin(String),
+    NegativeAuthMethod(String),
     #[error("require_auth method \"{0}\" cannot be mixed with negative methods")]
-    PositiveLogin(String),
+    PositiveAuthMethod(String),
     #[error("require_auth method \"{0}\" is specified more than once")]
-    LoginTwice(String),
+    DuplicateAuthMethod(String),
     /// The value is valid in libpq, but not implemented here.
     #[error(
         "connection option \"{0}\" is not supported with this value; remove the option or its PG* variable"

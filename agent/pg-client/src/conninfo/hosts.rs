@@ -1,6 +1,6 @@
 //! Derives the list of hosts to try from the connection options.
 
-use crate::conninfo::defaults::InForce;
+use crate::conninfo::defaults::EffectiveOption;
 use crate::conninfo::error::ConninfoError;
 use std::path::{Path, PathBuf};
 
@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 pub struct Host {
     /// The name that is matched against the password file and the server's certificate.
     pub name: String,
-    pub place: Place,
+    pub location: HostLocation,
     pub port: u16,
 }
 
 /// How a host is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum HostLocation {
     /// A host name to resolve, or an IP address.
     Address(String),
     /// The directory of the server's Unix socket.
@@ -23,15 +23,15 @@ pub enum Place {
 }
 
 /// Default socket directories: Debian's, then upstream PostgreSQL's.
-const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
-const PORT: u16 = 5432;
+const SOCKET_DIRS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+const DEFAULT_PORT: u16 = 5432;
 
 /// Returns the hosts that the options list. `hostaddr` avoids resolving `host`; if both are set, they must have the
 /// same number of entries.
 ///
 /// # Errors
 /// The lists differ in length, or a port is invalid.
-pub fn hosts(options: &[InForce]) -> Result<Vec<Host>, ConninfoError> {
+pub fn hosts(options: &[EffectiveOption]) -> Result<Vec<Host>, ConninfoError> {
     let list = |name: &str| -> Vec<&str> {
         let option = options.iter().find(|option| option.keyword.name == name);
         let value = option.map_or("", |option| option.value.as_str());
@@ -48,7 +48,7 @@ pub fn hosts(options: &[InForce]) -> Result<Vec<Host>, ConninfoError> {
     }
     .max(1);
     if !names.is_empty() && names.len() != count {
-        return Err(ConninfoError::Unequal {
+        return Err(ConninfoError::ListLengthMismatch {
             given: names.len(),
             what: "host names",
             wanted: count,
@@ -56,7 +56,7 @@ pub fn hosts(options: &[InForce]) -> Result<Vec<Host>, ConninfoError> {
         });
     }
     if ports.len() > 1 && ports.len() != count {
-        return Err(ConninfoError::Unequal {
+        return Err(ConninfoError::ListLengthMismatch {
             given: ports.len(),
             what: "port numbers",
             wanted: count,
@@ -76,32 +76,32 @@ pub fn hosts(options: &[InForce]) -> Result<Vec<Host>, ConninfoError> {
             } else {
                 name.clone()
             },
-            place: place(address, name),
+            location: location(address, name),
             port,
         })
     };
     (0..count).map(host).collect()
 }
 
-fn place(address: String, name: String) -> Place {
+fn location(address: String, name: String) -> HostLocation {
     if !address.is_empty() {
-        return Place::Address(address);
+        return HostLocation::Address(address);
     }
     if name.is_empty() {
-        let known = SOCKET_FOLDERS.iter().find(|folder| Path::new(folder).is_dir());
-        return Place::Socket(known.unwrap_or(&SOCKET_FOLDERS[1]).into());
+        let known = SOCKET_DIRS.iter().find(|dir| Path::new(dir).is_dir());
+        return HostLocation::Socket(known.unwrap_or(&SOCKET_DIRS[1]).into());
     }
     // The name of an abstract socket starts with `@`.
     match name.starts_with(['/', '@']) {
-        true => Place::Socket(name.into()),
-        false => Place::Address(name),
+        true => HostLocation::Socket(name.into()),
+        false => HostLocation::Address(name),
     }
 }
 
 fn port(text: &str) -> Result<u16, ConninfoError> {
     let text = text.trim();
     match text.parse() {
-        _ if text.is_empty() => Ok(PORT),
+        _ if text.is_empty() => Ok(DEFAULT_PORT),
         Ok(port) if port > 0 => Ok(port),
         _ => Err(ConninfoError::Port(text.to_owned())),
     }
@@ -110,41 +110,41 @@ fn port(text: &str) -> Result<u16, ConninfoError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conninfo::{Environment, Options, in_force};
+    use crate::conninfo::{Environment, Options, effective_options};
 
-    fn of(text: &str) -> Result<Vec<Host>, ConninfoError> {
-        let nowhere = Environment::of([], "ann", Path::new("/nowhere"));
-        hosts(&in_force(&Options::parse(text)?, &nowhere)?)
+    fn parse_hosts(text: &str) -> Result<Vec<Host>, ConninfoError> {
+        let nowhere = Environment::new([], "ann", Path::new("/nowhere"));
+        hosts(&effective_options(&Options::parse(text)?, &nowhere)?)
     }
 
-    fn shown(text: &str) -> Vec<String> {
-        let hosts = of(text).expect("hosts");
-        let show = |host: Host| match host.place {
-            Place::Address(address) => format!("{} at {address}:{}", host.name, host.port),
-            Place::Socket(folder) => format!("{}:{}", folder.display(), host.port),
+    fn described(text: &str) -> Vec<String> {
+        let hosts = parse_hosts(text).expect("hosts");
+        let show = |host: Host| match host.location {
+            HostLocation::Address(address) => format!("{} at {address}:{}", host.name, host.port),
+            HostLocation::Socket(dir) => format!("{}:{}", dir.display(), host.port),
         };
         hosts.into_iter().map(show).collect()
     }
 
     #[test]
     fn each_host_has_its_port_and_its_address() {
-        assert_eq!(shown("host=a,b port=1,2"), ["a at a:1", "b at b:2"]);
-        assert_eq!(shown("host=a,b port=7"), ["a at a:7", "b at b:7"]);
-        assert_eq!(shown("host=a,b port=,2"), ["a at a:5432", "b at b:2"]);
+        assert_eq!(described("host=a,b port=1,2"), ["a at a:1", "b at b:2"]);
+        assert_eq!(described("host=a,b port=7"), ["a at a:7", "b at b:7"]);
+        assert_eq!(described("host=a,b port=,2"), ["a at a:5432", "b at b:2"]);
         assert_eq!(
-            shown("host=a,b hostaddr=10.0.0.1,10.0.0.2"),
+            described("host=a,b hostaddr=10.0.0.1,10.0.0.2"),
             ["a at 10.0.0.1:5432", "b at 10.0.0.2:5432"]
         );
-        assert_eq!(shown("hostaddr=::1"), ["::1 at ::1:5432"]);
-        assert_eq!(shown("host=/run/pg port=5433"), ["/run/pg:5433"]);
+        assert_eq!(described("hostaddr=::1"), ["::1 at ::1:5432"]);
+        assert_eq!(described("host=/run/pg port=5433"), ["/run/pg:5433"]);
         assert_eq!(
-            shown("postgresql://[::1]:9,b/app"),
+            described("postgresql://[::1]:9,b/app"),
             ["::1 at ::1:9", "b at b:5432"]
         );
     }
 
     #[test]
-    fn lists_that_do_not_fit_together_are_refused() {
+    fn rejects_mismatched_lists_and_invalid_ports() {
         for (text, expected) in [
             (
                 "host=a,b hostaddr=10.0.0.1",
@@ -155,7 +155,7 @@ mod tests {
             ("host=a port=x", "invalid port number"),
             ("host=a port=65536", "invalid port number"),
         ] {
-            let why = of(text).expect_err("refused").to_string();
+            let why = parse_hosts(text).expect_err("refused").to_string();
             assert!(why.contains(expected), "{text}: {why}");
         }
     }

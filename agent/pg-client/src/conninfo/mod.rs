@@ -4,7 +4,7 @@
 //! Invariant: a string yields the same options as in libpq, and is rejected if libpq rejects it. `tests/libpq.rs`
 //! compares the two.
 
-mod choices;
+mod validate;
 mod defaults;
 mod error;
 mod hosts;
@@ -13,12 +13,12 @@ mod options;
 mod password;
 mod service;
 mod uri;
-mod words;
+mod key_value;
 
-pub use choices::{check, value};
-pub use defaults::{Environment, InForce, Origin, in_force};
+pub use validate::{check, value};
+pub use defaults::{Environment, EffectiveOption, Origin, effective_options};
 pub use error::ConninfoError;
-pub use hosts::{Host, Place, hosts};
+pub use hosts::{Host, HostLocation, hosts};
 pub use keywords::{Keyword, keyword};
 pub use options::Options;
 pub use password::password;

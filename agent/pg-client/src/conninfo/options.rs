@@ -2,7 +2,7 @@
 
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::keywords::{KEYWORDS, Keyword, keyword};
-use crate::conninfo::{uri, words};
+use crate::conninfo::{uri, key_value};
 use std::collections::BTreeMap;
 
 /// The options of a connection string, without any defaults.
@@ -17,7 +17,7 @@ impl Options {
     pub fn parse(text: &str) -> Result<Options, ConninfoError> {
         match uri::without_scheme(text) {
             Some(_) => uri::parse(text),
-            None => words::parse(text),
+            None => key_value::parse(text),
         }
     }
 
@@ -26,7 +26,7 @@ impl Options {
     ///
     /// # Errors
     /// libpq would reject the pairs.
-    pub fn of_pairs<'a>(
+    pub fn from_pairs<'a>(
         pairs: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<Options, ConninfoError> {
         let mut options = Options::default();
@@ -36,8 +36,8 @@ impl Options {
             if value.is_empty() {
                 continue;
             }
-            let is_string = uri::without_scheme(value).is_some() || value.contains('=');
-            if is_first_dbname && is_string {
+            let is_conninfo = uri::without_scheme(value).is_some() || value.contains('=');
+            if is_first_dbname && is_conninfo {
                 options.0.extend(Options::parse(value)?.0);
             } else {
                 options.set(name, value.to_owned())?;
@@ -73,7 +73,7 @@ impl Options {
     }
 
     /// Sets an option unless it already has a value.
-    pub(crate) fn add(&mut self, keyword: &'static Keyword, value: String) {
+    pub(crate) fn set_default(&mut self, keyword: &'static Keyword, value: String) {
         self.0.entry(keyword.name).or_insert(value);
     }
 }
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     fn pairs(pairs: &[(&str, &str)]) -> Result<Vec<String>, ConninfoError> {
-        let options = Options::of_pairs(pairs.iter().copied())?;
+        let options = Options::from_pairs(pairs.iter().copied())?;
         Ok(options
             .iter()
             .map(|(keyword, value)| format!("{}={value}", keyword.name))
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_that_is_itself_a_string_counts_from_its_place_on() {
+    fn expands_only_the_first_dbname_in_place() {
         let string = "host=b user=ann";
         assert_eq!(
             pairs(&[("host", "a"), ("dbname", string), ("user", "bob")]),

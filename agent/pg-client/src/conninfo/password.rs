@@ -18,15 +18,15 @@ pub fn password(file: &str, host: &str, port: u16, dbname: &str, user: &str) -> 
     let lines = file.lines().filter(|line| !line.starts_with('#'));
     lines.filter(|line| !line.is_empty()).find_map(|line| {
         let mut rest = line.chars().peekable();
-        let fits = [host, &port, dbname, user]
+        let matches = [host, &port, dbname, user]
             .into_iter()
-            .all(|wanted| fits(&mut rest, wanted));
-        fits.then(|| field(&mut rest))
+            .all(|wanted| field_matches(&mut rest, wanted));
+        matches.then(|| field(&mut rest))
     })
 }
 
 /// Consumes the next field and its colon, and returns whether the field is `wanted` or the wildcard `*`.
-fn fits(rest: &mut Peekable<Chars<'_>>, wanted: &str) -> bool {
+fn field_matches(rest: &mut Peekable<Chars<'_>>, wanted: &str) -> bool {
     let mut ahead = rest.clone();
     let is_any = ahead.next() == Some('*') && ahead.next() == Some(':');
     if is_any {
@@ -56,14 +56,14 @@ mod tests {
     const FILE: &str = "# mine\n\ndb1:5432:app:ann:one\n*:*:app:bob:t\\:wo\\\\\n[\\:\\:1]:*:*:*:no\n\\:\\:1:*:*:*:six\nlocalhost:*:*:ann:here\n";
 
     #[test]
-    fn the_first_line_that_fits_has_the_password() {
-        let of = |host, dbname, user| password(FILE, host, 5432, dbname, user);
-        assert_eq!(of("db1", "app", "ann").as_deref(), Some("one"));
-        assert_eq!(of("db2", "app", "bob").as_deref(), Some("t:wo\\"));
-        assert_eq!(of("::1", "x", "y").as_deref(), Some("six"));
-        assert_eq!(of("/var/run/postgresql", "x", "ann").as_deref(), Some("here"));
-        assert_eq!(of("db2", "app", "ann"), None);
-        assert_eq!(of("db1", "", "ann"), None);
+    fn uses_first_matching_line() {
+        let lookup = |host, dbname, user| password(FILE, host, 5432, dbname, user);
+        assert_eq!(lookup("db1", "app", "ann").as_deref(), Some("one"));
+        assert_eq!(lookup("db2", "app", "bob").as_deref(), Some("t:wo\\"));
+        assert_eq!(lookup("::1", "x", "y").as_deref(), Some("six"));
+        assert_eq!(lookup("/var/run/postgresql", "x", "ann").as_deref(), Some("here"));
+        assert_eq!(lookup("db2", "app", "ann"), None);
+        assert_eq!(lookup("db1", "", "ann"), None);
         assert_eq!(password(FILE, "db1", 5433, "app", "ann"), None);
     }
 }

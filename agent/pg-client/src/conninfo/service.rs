@@ -3,7 +3,7 @@
 use crate::conninfo::defaults::Environment;
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::keywords::{Keyword, keyword};
-use crate::conninfo::words::is_blank;
+use crate::conninfo::key_value::is_blank;
 use std::path::{Path, PathBuf};
 
 /// A line and its terminator must fit into libpq's buffer of 1,024 bytes.
@@ -19,25 +19,25 @@ pub(crate) fn look_up(
     environment: &Environment,
 ) -> Result<(PathBuf, Settings), ConninfoError> {
     let named = environment.variable("PGSERVICEFILE").map(PathBuf::from);
-    let own = match &named {
+    let user_file = match &named {
         Some(file) => Some(file.clone()),
         None => environment.home().map(|home| home.join(".pg_service.conf")),
     };
-    let of_machine = environment.system_folder().join("pg_service.conf");
+    let system_file = environment.system_config_dir().join("pg_service.conf");
     // A missing file is an error only if `PGSERVICEFILE` names it.
-    let files = [(own, named.is_some()), (Some(of_machine), false)];
-    for (file, needed) in files {
-        let Some(file) = file.filter(|file| needed || file.exists()) else {
+    let files = [(user_file, named.is_some()), (Some(system_file), false)];
+    for (file, required) in files {
+        let Some(file) = file.filter(|file| required || file.exists()) else {
             continue;
         };
-        if let Some(settings) = in_file(&file, service)? {
+        if let Some(settings) = find_in_file(&file, service)? {
             return Ok((file, settings));
         }
     }
     Err(ConninfoError::NoService(service.to_owned()))
 }
 
-fn in_file(path: &Path, service: &str) -> Result<Option<Settings>, ConninfoError> {
+fn find_in_file(path: &Path, service: &str) -> Result<Option<Settings>, ConninfoError> {
     let file = path.display().to_string();
     let bytes = limits::read(path).map_err(|error| match error.kind() {
         std::io::ErrorKind::FileTooLarge => ConninfoError::ServiceFileTooLarge(file.clone()),
@@ -68,7 +68,7 @@ fn in_file(path: &Path, service: &str) -> Result<Option<Settings>, ConninfoError
             return Err(ConninfoError::Ldap { file, line });
         }
         match content.split_once('=') {
-            Some(("service", _)) => return Err(ConninfoError::ServiceInService { file, line }),
+            Some(("service", _)) => return Err(ConninfoError::NestedService { file, line }),
             Some((name, value)) if keyword(name).is_some() => {
                 settings.extend(keyword(name).map(|keyword| (keyword, value.to_owned())));
             }

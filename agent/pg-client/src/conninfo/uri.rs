@@ -10,14 +10,14 @@ pub(crate) fn without_scheme(text: &str) -> Option<&str> {
 }
 
 /// Splits `text` before the first occurrence of any character in `ends`.
-fn until<'a>(text: &'a str, ends: &[char]) -> (&'a str, &'a str) {
+fn split_before<'a>(text: &'a str, ends: &[char]) -> (&'a str, &'a str) {
     text.split_at(text.find(ends).unwrap_or(text.len()))
 }
 
 pub(crate) fn parse(uri: &str) -> Result<Options, ConninfoError> {
     let mut options = Options::default();
     let mut rest = without_scheme(uri).unwrap_or(uri);
-    let (credentials, after) = until(rest, &['@', '/']);
+    let (credentials, after) = split_before(rest, &['@', '/']);
     if let Some(after) = after.strip_prefix('@') {
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         for (name, value) in [("user", user), ("password", password)] {
@@ -29,7 +29,7 @@ pub(crate) fn parse(uri: &str) -> Result<Options, ConninfoError> {
     loop {
         let (host, after) = host(uri, rest)?;
         let (port, after) = match after.strip_prefix(':') {
-            Some(after) => until(after, &['/', '?', ',']),
+            Some(after) => split_before(after, &['/', '?', ',']),
             None => ("", after),
         };
         hosts.push(host);
@@ -45,7 +45,7 @@ pub(crate) fn parse(uri: &str) -> Result<Options, ConninfoError> {
     set_decoded(&mut options, "host", &hosts.join(","))?;
     set_decoded(&mut options, "port", &ports.join(","))?;
     if let Some(after) = rest.strip_prefix('/') {
-        let (dbname, after) = until(after, &['?']);
+        let (dbname, after) = split_before(after, &['?']);
         set_decoded(&mut options, "dbname", dbname)?;
         rest = after;
     }
@@ -56,11 +56,11 @@ pub(crate) fn parse(uri: &str) -> Result<Options, ConninfoError> {
 /// Splits off one host, without the brackets of an IPv6 address.
 fn host<'a>(uri: &str, rest: &'a str) -> Result<(&'a str, &'a str), ConninfoError> {
     let Some(address) = rest.strip_prefix('[') else {
-        return Ok(until(rest, &[':', '/', '?', ',']));
+        return Ok(split_before(rest, &[':', '/', '?', ',']));
     };
     let (address, after) = address
         .split_once(']')
-        .ok_or_else(|| ConninfoError::OpenBracket(uri.to_owned()))?;
+        .ok_or_else(|| ConninfoError::UnterminatedBracket(uri.to_owned()))?;
     if address.is_empty() {
         return Err(ConninfoError::EmptyAddress(uri.to_owned()));
     }
@@ -107,23 +107,23 @@ fn set_decoded(options: &mut Options, name: &str, value: &str) -> Result<(), Con
 
 /// Decodes percent escapes. Surrounding spaces are ignored, and inner spaces are an error.
 fn decoded(name: &str, text: &str) -> Result<String, ConninfoError> {
-    let own = || text.to_owned();
+    let original = || text.to_owned();
     let mut bytes = text.trim_matches(' ').bytes();
     let mut value = Vec::new();
     while let Some(byte) = bytes.next() {
         value.push(match byte {
-            b' ' => return Err(ConninfoError::Spaces(own())),
+            b' ' => return Err(ConninfoError::Spaces(original())),
             b'%' => {
                 let mut digit = || char::from(bytes.next()?).to_digit(16);
                 let code = digit().zip(digit()).map(|(high, low)| high * 16 + low);
                 match code.and_then(|code| u8::try_from(code).ok()) {
-                    None => return Err(ConninfoError::BadToken(own())),
-                    Some(0) => return Err(ConninfoError::Nul(own())),
+                    None => return Err(ConninfoError::BadToken(original())),
+                    Some(0) => return Err(ConninfoError::Nul(original())),
                     Some(code) => code,
                 }
             }
             byte => byte,
         });
     }
-    String::from_utf8(value).map_err(|_| ConninfoError::NotText(name.to_owned()))
+    String::from_utf8(value).map_err(|_| ConninfoError::NotUtf8(name.to_owned()))
 }

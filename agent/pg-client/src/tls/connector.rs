@@ -1,7 +1,7 @@
 //! The TLS handshake.
 
 use crate::tls::verifier::Verifier;
-use crate::tls::{Demand, TlsError, binding, x509};
+use crate::tls::{Verification, TlsError, channel_binding, x509};
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
@@ -16,41 +16,41 @@ use tokio_rustls::{TlsConnector, client};
 use webpki::CertRevocationList;
 
 /// Required by PostgreSQL 17 and later for direct TLS negotiation, and ignored by older servers.
-const PROTOCOL: &[u8] = b"postgresql";
+const ALPN_PROTOCOL: &[u8] = b"postgresql";
 
 /// A TLS connector that verifies server certificates.
 #[derive(Clone)]
 pub struct Tls {
     config: Arc<ClientConfig>,
-    own: Option<Arc<CertifiedKey>>,
+    client_cert: Option<Arc<CertifiedKey>>,
 }
 
 /// A client's certificate chain and private key.
-pub(crate) type Own = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+pub(crate) type ClientIdentity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// The inputs from which a [`Tls`] is built.
-pub(crate) struct Terms {
-    pub demand: Demand,
+pub(crate) struct TlsParams {
+    pub verification: Verification,
     /// The trusted CA certificates, in PEM format.
-    pub authorities: Vec<u8>,
+    pub root_pem: Vec<u8>,
     pub revoked: Vec<CertRevocationList<'static>>,
-    pub own: Option<Own>,
+    pub client_cert: Option<ClientIdentity>,
     pub versions: Vec<&'static SupportedProtocolVersion>,
     /// Whether to send the host name, unencrypted, as SNI.
-    pub tells_name: bool,
+    pub send_sni: bool,
     /// Whether the common name can identify the host, as in libpq.
     pub common_name: bool,
 }
 
-impl Terms {
-    pub fn of(demand: Demand, authorities: Vec<u8>) -> Terms {
-        Terms {
-            demand,
-            authorities,
+impl TlsParams {
+    pub fn new(verification: Verification, root_pem: Vec<u8>) -> TlsParams {
+        TlsParams {
+            verification,
+            root_pem,
             revoked: Vec::new(),
-            own: None,
+            client_cert: None,
             versions: rustls::DEFAULT_VERSIONS.to_vec(),
-            tells_name: true,
+            send_sni: true,
             common_name: false,
         }
     }
@@ -61,42 +61,42 @@ impl Tls {
     ///
     /// # Errors
     /// The text contains no usable CA certificate.
-    pub fn verifying(authorities: &str) -> Result<Tls, TlsError> {
-        Tls::new(Terms::of(Demand::Host, authorities.as_bytes().to_vec()))
+    pub fn verifying(root_pem: &str) -> Result<Tls, TlsError> {
+        Tls::new(TlsParams::new(Verification::Full, root_pem.as_bytes().to_vec()))
     }
 
-    pub(crate) fn new(terms: Terms) -> Result<Tls, TlsError> {
-        let roots = CertificateDer::pem_slice_iter(&terms.authorities).collect::<Result<Vec<_>, _>>();
+    pub(crate) fn new(params: TlsParams) -> Result<Tls, TlsError> {
+        let roots = CertificateDer::pem_slice_iter(&params.root_pem).collect::<Result<Vec<_>, _>>();
         let roots = roots.map_err(|error| TlsError::Unusable(error.to_string()))?;
         let mut store = RootCertStore::empty();
         // Of many authorities some may be of a kind that is not known here; what they have signed is not believed.
         let (known, _) = store.add_parsable_certificates(roots.iter().cloned());
-        if known == 0 && terms.demand != Demand::Nothing {
+        if known == 0 && params.verification != Verification::Disabled {
             return Err(TlsError::Unusable(
                 "root certificate file contains no CA certificate".to_owned(),
             ));
         }
         let provider = Arc::new(default_provider());
         let verifier = Verifier {
-            demand: terms.demand,
-            common_name: terms.common_name,
+            verification: params.verification,
+            common_name: params.common_name,
             roots,
             store,
-            revoked: terms.revoked,
+            revoked: params.revoked,
             provider: Arc::clone(&provider),
         };
         let builder = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&terms.versions)
+            .with_protocol_versions(&params.versions)
             .map_err(TlsError::from)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = builder.with_no_client_auth();
         config.resumption = Resumption::disabled();
-        config.alpn_protocols = vec![PROTOCOL.to_vec()];
-        config.enable_sni = terms.tells_name;
+        config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+        config.enable_sni = params.send_sni;
         Ok(Tls {
             config: Arc::new(config),
-            own: terms.own.map(certified_key).transpose()?,
+            client_cert: params.client_cert.map(certified_key).transpose()?,
         })
     }
 
@@ -112,7 +112,7 @@ impl Tls {
     ///
     /// # Errors
     /// The server's certificate failed verification, or the connection broke.
-    pub async fn begin<S>(&self, host: &str, stream: S) -> io::Result<client::TlsStream<S>>
+    pub async fn connect<S>(&self, host: &str, stream: S) -> io::Result<client::TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -128,17 +128,17 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let own = Arc::new(ClientCertificate {
-            key: self.own.clone(),
+        let client_cert = Arc::new(ClientCertificate {
+            key: self.client_cert.clone(),
             sent: AtomicBool::new(false),
         });
         let mut config = ClientConfig::clone(&self.config);
-        config.client_auth_cert_resolver = own.clone();
+        config.client_auth_cert_resolver = client_cert.clone();
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let handshake = Handshake {
-            end_point: certificate.and_then(|certificate| binding::end_point(certificate)),
-            sent_certificate: own.sent.load(Ordering::SeqCst),
+            end_point: certificate.and_then(|certificate| channel_binding::server_end_point_hash(certificate)),
+            sent_certificate: client_cert.sent.load(Ordering::SeqCst),
         };
         Ok((stream, handshake))
     }
@@ -152,7 +152,7 @@ pub(crate) struct Handshake {
     pub sent_certificate: bool,
 }
 
-fn certified_key((chain, key): Own) -> Result<Arc<CertifiedKey>, TlsError> {
+fn certified_key((chain, key): ClientIdentity) -> Result<Arc<CertifiedKey>, TlsError> {
     // rustls parses the certificate to compare it with the key. The server gets the original.
     let converted = chain.iter().map(|certificate| x509::as_version_3(certificate));
     let checked = CertifiedKey::from_der(converted.collect(), key, &default_provider())?;
@@ -171,7 +171,7 @@ impl ResolvesClientCert for ClientCertificate {
         let usable = self
             .key
             .clone()
-            .filter(|own| own.key.choose_scheme(schemes).is_some());
+            .filter(|client_cert| client_cert.key.choose_scheme(schemes).is_some());
         self.sent.store(usable.is_some(), Ordering::SeqCst);
         usable
     }

@@ -1,7 +1,7 @@
 //! TLS to PostgreSQL servers, following "SSL Support" in the libpq manual: the checks that each `sslmode` implies, and
 //! the default file locations.
 
-mod binding;
+mod channel_binding;
 mod connector;
 mod options;
 #[cfg(test)]
@@ -15,11 +15,11 @@ pub use options::{TlsError, TlsOptions};
 
 /// How thoroughly a server's certificate is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Demand {
+pub enum Verification {
     /// No verification. A man in the middle can read and modify the traffic.
-    Nothing,
+    Disabled,
     /// The certificate must be signed by a trusted CA (`verify-ca`).
-    Authority,
+    Ca,
     /// The certificate must also match the host name (`verify-full`).
-    Host,
+    Full,
 }

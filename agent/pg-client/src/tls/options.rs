@@ -1,7 +1,7 @@
 //! The TLS options of a connection string, and libpq's default locations for the files that they omit.
 
-use crate::tls::connector::{Own, Terms};
-use crate::tls::{Demand, Tls};
+use crate::tls::connector::{ClientIdentity, TlsParams};
+use crate::tls::{Verification, Tls};
 use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::pem::PemObject;
@@ -25,7 +25,7 @@ pub enum TlsError {
          sslmode=require",
         .0.display().to_string()
     )]
-    NoAuthority(PathBuf),
+    NoRootCertificate(PathBuf),
 }
 
 impl From<rustls::Error> for TlsError {
@@ -52,7 +52,7 @@ pub struct TlsOptions {
 }
 
 /// The paths of the system CA bundle on common distributions.
-const OF_THE_MACHINE: [&str; 3] = [
+const SYSTEM_CA_BUNDLES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/cert.pem",
@@ -65,32 +65,32 @@ impl TlsOptions {
     /// # Errors
     /// A required file is missing or invalid.
     pub fn tls(&self, sslmode: &str) -> Result<Tls, TlsError> {
-        let (file, named) = self.authorities();
-        let there = file.as_ref().is_some_and(|file| file.exists());
-        let demand = match sslmode {
-            "verify-full" => Demand::Host,
-            "verify-ca" => Demand::Authority,
+        let (file, named) = self.root_file();
+        let file_exists = file.as_ref().is_some_and(|file| file.exists());
+        let verification = match sslmode {
+            "verify-full" => Verification::Full,
+            "verify-ca" => Verification::Ca,
             // As in libpq, `require` verifies the CA if a root certificate file exists.
-            "require" if there => Demand::Authority,
-            _ => Demand::Nothing,
+            "require" if file_exists => Verification::Ca,
+            _ => Verification::Disabled,
         };
-        let authorities = match (&file, demand) {
-            (_, Demand::Nothing) => Vec::new(),
-            (Some(file), _) if there => read(file)?,
-            _ => return Err(TlsError::NoAuthority(file.unwrap_or_else(|| named.into()))),
+        let root_pem = match (&file, verification) {
+            (_, Verification::Disabled) => Vec::new(),
+            (Some(file), _) if file_exists => read(file)?,
+            _ => return Err(TlsError::NoRootCertificate(file.unwrap_or_else(|| named.into()))),
         };
-        let terms = Terms {
-            revoked: match demand {
-                Demand::Nothing => Vec::new(),
-                _ => self.revoked()?,
+        let params = TlsParams {
+            revoked: match verification {
+                Verification::Disabled => Vec::new(),
+                _ => self.revocation_lists()?,
             },
-            own: self.own()?,
+            client_cert: self.client_identity()?,
             versions: self.versions()?,
-            tells_name: self.sslsni.as_deref() != Some("0"),
+            send_sni: self.sslsni.as_deref() != Some("0"),
             common_name: true,
-            ..Terms::of(demand, authorities)
+            ..TlsParams::new(verification, root_pem)
         };
-        Tls::new(terms).map_err(|error| match (error, file) {
+        Tls::new(params).map_err(|error| match (error, file) {
             (TlsError::Unusable(why), Some(file)) => TlsError::File { file, why },
             (error, _) => error,
         })
@@ -100,17 +100,17 @@ impl TlsOptions {
         Some(self.home.as_ref()?.join(".postgresql").join(name))
     }
 
-    fn authorities(&self) -> (Option<PathBuf>, &'static str) {
+    fn root_file(&self) -> (Option<PathBuf>, &'static str) {
         match self.sslrootcert.as_deref() {
             Some("system") => {
                 let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-                let usual = || {
-                    OF_THE_MACHINE
+                let default_path = || {
+                    SYSTEM_CA_BUNDLES
                         .iter()
                         .map(PathBuf::from)
                         .find(|file| file.exists())
                 };
-                (named.or_else(usual), OF_THE_MACHINE[0])
+                (named.or_else(default_path), SYSTEM_CA_BUNDLES[0])
             }
             Some(named) => (Some(named.into()), ""),
             None => (self.in_home("root.crt"), "~/.postgresql/root.crt"),
@@ -120,16 +120,16 @@ impl TlsOptions {
     /// Returns the permitted TLS versions. Versions before 1.2 are insecure and not supported.
     fn versions(&self) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
         const KNOWN: [&str; 4] = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"];
-        let place = |version: &Option<String>| {
+        let rank = |version: &Option<String>| {
             let version = version.as_deref()?;
             KNOWN.iter().position(|known| known.eq_ignore_ascii_case(version))
         };
-        let oldest = place(&self.ssl_min_protocol_version).unwrap_or(0);
-        let newest = place(&self.ssl_max_protocol_version).unwrap_or(KNOWN.len());
-        let spoken = [(2, &TLS12), (3, &TLS13)];
-        let wanted = spoken
+        let oldest = rank(&self.ssl_min_protocol_version).unwrap_or(0);
+        let newest = rank(&self.ssl_max_protocol_version).unwrap_or(KNOWN.len());
+        let supported = [(2, &TLS12), (3, &TLS13)];
+        let wanted = supported
             .iter()
-            .filter(|(place, _)| (oldest..=newest).contains(place));
+            .filter(|(rank, _)| (oldest..=newest).contains(rank));
         let wanted: Vec<_> = wanted.map(|(_, version)| *version).collect();
         match wanted.is_empty() {
             true => Err(TlsError::Unusable(
@@ -141,10 +141,10 @@ impl TlsOptions {
 
     /// Loads the revocation lists from `sslcrl` and `sslcrldir`, or else from libpq's default location. As in libpq, a
     /// missing file is ignored.
-    fn revoked(&self) -> Result<Vec<CertRevocationList<'static>>, TlsError> {
+    fn revocation_lists(&self) -> Result<Vec<CertRevocationList<'static>>, TlsError> {
         let mut files: Vec<PathBuf> = self.sslcrl.iter().map(PathBuf::from).collect();
-        if let Some(folder) = &self.sslcrldir {
-            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        if let Some(dir) = &self.sslcrldir {
+            let entries = fs::read_dir(dir).into_iter().flatten().flatten();
             files.extend(entries.map(|entry| entry.path()));
         }
         if self.sslcrl.is_none() && self.sslcrldir.is_none() {
@@ -152,33 +152,33 @@ impl TlsOptions {
         }
         let mut lists = Vec::new();
         for file in files.into_iter().filter(|file| file.is_file()) {
-            let refused = |why: String| TlsError::File {
+            let file_error = |why: String| TlsError::File {
                 file: file.clone(),
                 why,
             };
             for list in CertificateRevocationListDer::pem_slice_iter(&read(&file)?) {
-                let list = list.map_err(|error| refused(error.to_string()))?;
+                let list = list.map_err(|error| file_error(error.to_string()))?;
                 let list = OwnedCertRevocationList::from_der(&list);
-                lists.push(list.map_err(|error| refused(error.to_string()))?.into());
+                lists.push(list.map_err(|error| file_error(error.to_string()))?.into());
             }
         }
         Ok(lists)
     }
 
     /// Loads the client certificate and key, if there is a certificate.
-    fn own(&self) -> Result<Option<Own>, TlsError> {
+    fn client_identity(&self) -> Result<Option<ClientIdentity>, TlsError> {
         if self.sslcertmode.as_deref() == Some("disable") {
             return Ok(None);
         }
         let named = self.sslcert.as_ref().map(PathBuf::from);
-        let usual = || self.in_home("postgresql.crt");
+        let default_path = || self.in_home("postgresql.crt");
         // libpq continues without a certificate if the file does not exist, even if sslcert names it.
-        let Some(certificate) = named.or_else(usual).filter(|file| file.exists()) else {
+        let Some(certificate) = named.or_else(default_path).filter(|file| file.exists()) else {
             return Ok(None);
         };
         let key = self.sslkey.as_ref().map(PathBuf::from);
         let key = key.or_else(|| self.in_home("postgresql.key")).unwrap_or_default();
-        is_private(&key)?;
+        check_key_permissions(&key)?;
         let unusable = |file: &Path, why: String| TlsError::File {
             file: file.to_owned(),
             why,
@@ -223,16 +223,16 @@ fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 /// Applies libpq's rule for key files: the mode must be at most 0600, or 0640 if root owns the file.
-fn is_private(key: &Path) -> Result<(), TlsError> {
-    let refused = |why: String| TlsError::File {
+fn check_key_permissions(key: &Path) -> Result<(), TlsError> {
+    let file_error = |why: String| TlsError::File {
         file: key.to_owned(),
         why,
     };
-    let found = fs::metadata(key).map_err(|error| refused(error.to_string()))?;
+    let found = fs::metadata(key).map_err(|error| file_error(error.to_string()))?;
     let others = if found.uid() == 0 { 0o027 } else { 0o077 };
     match found.permissions().mode() & others {
         0 => Ok(()),
-        _ => Err(refused(
+        _ => Err(file_error(
             "private key file has group or world access; run chmod 600 on it".to_owned(),
         )),
     }
@@ -252,14 +252,14 @@ mod tests {
         (home, files)
     }
 
-    fn authority() -> String {
+    fn ca_certificate() -> String {
         let key = rcgen::KeyPair::generate().expect("a key");
         let params = rcgen::CertificateParams::new(vec!["db".to_owned()]).expect("a name");
         params.self_signed(&key).expect("signed").pem()
     }
 
     #[test]
-    fn an_authority_is_needed_where_one_is_asked_for() {
+    fn verifying_modes_need_a_root_certificate() {
         let (home, files) = home();
         for (mode, works) in [
             ("require", true),
@@ -275,17 +275,17 @@ mod tests {
         fs::write(&root, "nothing of use").expect("written");
         let why = files.tls("require").err().expect("require must read an existing root certificate").to_string();
         assert!(why.contains("root.crt"), "{why}");
-        fs::write(&root, authority()).expect("written");
+        fs::write(&root, ca_certificate()).expect("written");
         assert!(files.tls("verify-full").is_ok());
     }
 
     #[test]
-    fn a_key_that_others_can_read_is_refused() {
+    fn rejects_key_readable_by_others() {
         let (home, files) = home();
         let key = rcgen::KeyPair::generate().expect("a key");
         let params = rcgen::CertificateParams::new(vec!["ann".to_owned()]).expect("a name");
-        let own = home.path().join(".postgresql/postgresql.crt");
-        fs::write(own, params.self_signed(&key).expect("signed").pem()).expect("written");
+        let certificate = home.path().join(".postgresql/postgresql.crt");
+        fs::write(certificate, params.self_signed(&key).expect("signed").pem()).expect("written");
         let file = home.path().join(".postgresql/postgresql.key");
         assert!(files.tls("require").is_err(), "it has no key");
         fs::write(&file, key.serialize_pem()).expect("written");
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_versions_that_are_wanted_are_spoken() {
+    fn honors_protocol_version_limits() {
         let versions = |oldest: Option<&str>, newest: Option<&str>| {
             let options = TlsOptions {
                 ssl_min_protocol_version: oldest.map(str::to_owned),

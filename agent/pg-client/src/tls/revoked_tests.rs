@@ -14,17 +14,17 @@ use tokio_rustls::TlsAcceptor;
 
 const SERIAL: u64 = 7;
 
-struct Authority(Issuer<'static, KeyPair>);
+struct TestCa(Issuer<'static, KeyPair>);
 
-impl Authority {
-    fn new(folder: &Path) -> Authority {
+impl TestCa {
+    fn new(dir: &Path) -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).expect("no names");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().expect("a key");
-        let own = params.self_signed(&key).expect("signed");
-        std::fs::write(folder.join("ca.crt"), own.pem()).expect("written");
-        Authority(Issuer::new(params, key))
+        let certificate = params.self_signed(&key).expect("signed");
+        std::fs::write(dir.join("ca.crt"), certificate.pem()).expect("written");
+        TestCa(Issuer::new(params, key))
     }
 
     fn server(&self) -> TlsAcceptor {
@@ -61,30 +61,30 @@ impl Authority {
 }
 
 #[tokio::test]
-async fn a_server_whose_certificate_was_revoked_is_refused() {
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let authority = Authority::new(folder.path());
-    let list = folder.path().join("revoked.crl");
-    let lists = folder.path().join("lists");
+async fn rejects_revoked_server_certificate() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let ca = TestCa::new(dir.path());
+    let list = dir.path().join("revoked.crl");
+    let lists = dir.path().join("lists");
     std::fs::create_dir(&lists).expect("made");
     let text = |path: &Path| Some(path.display().to_string());
-    let shown = async |options: &TlsOptions| {
+    let handshake = async |options: &TlsOptions| {
         let (client, server) = tokio::io::duplex(20_000);
-        let acceptor = authority.server();
+        let acceptor = ca.server();
         tokio::spawn(async move { acceptor.accept(server).await.map(drop) });
         let tls = options.tls("verify-full").expect("usable");
-        tls.begin("db", client)
+        tls.connect("db", client)
             .await
             .map(drop)
             .map_err(|error| error.to_string())
     };
     let options = TlsOptions {
-        sslrootcert: text(&folder.path().join("ca.crt")),
+        sslrootcert: text(&dir.path().join("ca.crt")),
         sslcrl: text(&list),
         ..TlsOptions::default()
     };
     assert_eq!(
-        shown(&options).await,
+        handshake(&options).await,
         Ok(()),
         "a missing list is ignored"
     );
@@ -93,16 +93,16 @@ async fn a_server_whose_certificate_was_revoked_is_refused() {
         (SERIAL, 2200, Some("Revoked")),
         (SERIAL + 1, 2025, Some("expired")),
     ] {
-        std::fs::write(&list, authority.list(revoked, until)).expect("written");
-        let refused = shown(&options).await.err().unwrap_or_default();
+        std::fs::write(&list, ca.list(revoked, until)).expect("written");
+        let refused = handshake(&options).await.err().unwrap_or_default();
         assert!(refused.contains(why.unwrap_or_default()), "{refused}");
         assert_eq!(refused.is_empty(), why.is_none(), "{refused}");
     }
-    std::fs::write(lists.join("0b5b5b.r0"), authority.list(SERIAL, 2200)).expect("written");
-    let of_folder = TlsOptions {
+    std::fs::write(lists.join("0b5b5b.r0"), ca.list(SERIAL, 2200)).expect("written");
+    let with_crl_dir = TlsOptions {
         sslcrl: None,
         sslcrldir: text(&lists),
         ..options
     };
-    assert!(shown(&of_folder).await.is_err());
+    assert!(handshake(&with_crl_dir).await.is_err());
 }

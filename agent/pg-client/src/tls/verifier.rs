@@ -1,6 +1,6 @@
 //! Verification of server certificates.
 
-use crate::tls::Demand;
+use crate::tls::Verification;
 use crate::tls::x509::{
     OriginalSignature, as_version_3, has_unsupported_key, may_constrain_names, names_host,
 };
@@ -15,7 +15,7 @@ use webpki::{CertRevocationList, EndEntityCert, ExpirationPolicy, RevocationOpti
 
 #[derive(Debug)]
 pub(crate) struct Verifier {
-    pub demand: Demand,
+    pub verification: Verification,
     /// Whether the common name can identify the host.
     pub common_name: bool,
     /// The CA certificates, unparsed.
@@ -31,10 +31,10 @@ impl Verifier {
     /// only for channel binding. A key that cannot be checked gets no channel binding (see `binding::end_point`), but
     /// the connection is still encrypted.
     fn only_encrypts(&self, certificate: &[u8]) -> bool {
-        self.demand == Demand::Nothing && has_unsupported_key(certificate)
+        self.verification == Verification::Disabled && has_unsupported_key(certificate)
     }
 
-    fn is_not_revoked(
+    fn check_revocation(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -47,8 +47,8 @@ impl Verifier {
         };
         let revocation = revocation.with_expiration_policy(ExpirationPolicy::Enforce);
         let certificate = EndEntityCert::try_from(end_entity);
-        let looked = certificate.and_then(|certificate| {
-            let looked = certificate.verify_for_usage(
+        let result = certificate.and_then(|certificate| {
+            let result = certificate.verify_for_usage(
                 algorithms,
                 &self.store.roots,
                 intermediates,
@@ -57,9 +57,9 @@ impl Verifier {
                 Some(revocation.build()),
                 None,
             );
-            looked.map(|_| ())
+            result.map(|_| ())
         });
-        looked.map_err(|error| match error {
+        result.map_err(|error| match error {
             webpki::Error::CertRevoked => CertificateError::Revoked.into(),
             webpki::Error::UnknownRevocationStatus => CertificateError::UnknownRevocationStatus.into(),
             webpki::Error::CrlExpired { .. } => {
@@ -81,7 +81,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.demand == Demand::Nothing {
+        if self.verification == Verification::Disabled {
             return Ok(ServerCertVerified::assertion());
         }
         let converted = as_version_3(end_entity);
@@ -114,9 +114,9 @@ impl ServerCertVerifier for Verifier {
         );
         if out_of_date || !self.roots.iter().any(|root| root == end_entity) {
             chain?;
-            self.is_not_revoked(&converted, intermediates, now, &algorithms)?;
+            self.check_revocation(&converted, intermediates, now, &algorithms)?;
         }
-        if self.demand == Demand::Host
+        if self.verification == Verification::Full
             && let Err(mismatch) = verify_server_name(&certificate, server_name)
         {
             // webpki does not apply name constraints to the common name.
@@ -160,7 +160,7 @@ impl ServerCertVerifier for Verifier {
             .provider
             .signature_verification_algorithms
             .supported_schemes();
-        if self.demand == Demand::Nothing {
+        if self.verification == Verification::Disabled {
             schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
         }
         schemes

@@ -1,7 +1,7 @@
 //! Certificates that libpq accepts and webpki does not: version 1, and host names in the common name. The commands in
 //! PostgreSQL's manual produce both.
 
-use crate::tls::binding::element;
+use crate::tls::channel_binding::element;
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };

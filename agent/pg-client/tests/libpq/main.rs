@@ -3,7 +3,7 @@
 
 mod outcomes;
 
-use pg_client::conninfo::{ConninfoError, Environment, Options, check, in_force};
+use pg_client::conninfo::{ConninfoError, Environment, Options, check, effective_options};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -12,13 +12,13 @@ use std::sync::OnceLock;
 
 /// `PQconninfoOption` of libpq-fe.h.
 #[repr(C)]
-struct Row {
+struct ConninfoOption {
     keyword: *const c_char,
     variable: *const c_char,
     compiled: *const c_char,
     value: *const c_char,
     label: *const c_char,
-    how_to_show: *const c_char,
+    display_char: *const c_char,
     size: c_int,
 }
 
@@ -26,8 +26,8 @@ type GetNumber = unsafe extern "C" fn(*const c_void) -> c_int;
 type GetText = unsafe extern "C" fn(*const c_void) -> *const c_char;
 
 struct Libpq {
-    parse: unsafe extern "C" fn(*const c_char, *mut *mut c_char) -> *mut Row,
-    free: unsafe extern "C" fn(*mut Row),
+    parse: unsafe extern "C" fn(*const c_char, *mut *mut c_char) -> *mut ConninfoOption,
+    free: unsafe extern "C" fn(*mut ConninfoOption),
     free_text: unsafe extern "C" fn(*mut c_void),
     connect: unsafe extern "C" fn(*const c_char) -> *mut c_void,
     message: unsafe extern "C" fn(*const c_void) -> *const c_char,
@@ -75,9 +75,9 @@ fn load(file: &Path) -> Option<Libpq> {
         Some(Libpq {
             parse: std::mem::transmute::<
                 *mut c_void,
-                unsafe extern "C" fn(*const c_char, *mut *mut c_char) -> *mut Row,
+                unsafe extern "C" fn(*const c_char, *mut *mut c_char) -> *mut ConninfoOption,
             >(symbol(c"PQconninfoParse")?),
-            free: std::mem::transmute::<*mut c_void, unsafe extern "C" fn(*mut Row)>(symbol(
+            free: std::mem::transmute::<*mut c_void, unsafe extern "C" fn(*mut ConninfoOption)>(symbol(
                 c"PQconninfoFree",
             )?),
             free_text: std::mem::transmute::<*mut c_void, unsafe extern "C" fn(*mut c_void)>(symbol(
@@ -102,7 +102,7 @@ fn load(file: &Path) -> Option<Libpq> {
 
 type Parsed = Result<BTreeMap<String, Vec<u8>>, String>;
 
-fn by_libpq(libpq: &Libpq, text: &str) -> Parsed {
+fn parse_with_libpq(libpq: &Libpq, text: &str) -> Parsed {
     let text = CString::new(text).expect("without NUL");
     let mut why = std::ptr::null_mut();
     let mut found = BTreeMap::new();
@@ -111,9 +111,9 @@ fn by_libpq(libpq: &Libpq, text: &str) -> Parsed {
     unsafe {
         let rows = (libpq.parse)(text.as_ptr(), &raw mut why);
         if rows.is_null() {
-            let said = CStr::from_ptr(why).to_string_lossy().trim().to_owned();
+            let message = CStr::from_ptr(why).to_string_lossy().trim().to_owned();
             (libpq.free_text)(why.cast());
-            return Err(said);
+            return Err(message);
         }
         let mut at = rows;
         while !(*at).keyword.is_null() {
@@ -135,32 +135,32 @@ fn compare(text: &str) -> Result<(), TestCaseError> {
     if text.contains('\0') || (libpq.version < 180_000 && text.contains(' ') && text.contains("://")) {
         return Ok(());
     }
-    let here = Options::parse(text);
-    if matches!(here, Err(ConninfoError::NotText(_))) {
+    let ours = Options::parse(text);
+    if matches!(ours, Err(ConninfoError::NotUtf8(_))) {
         return Ok(());
     }
-    let here: Parsed = here
+    let ours: Parsed = ours
         .map(|options| {
-            let own = options.iter();
-            own.map(|(keyword, value)| (keyword.name.to_owned(), value.as_bytes().to_vec()))
+            let pairs = options.iter();
+            pairs.map(|(keyword, value)| (keyword.name.to_owned(), value.as_bytes().to_vec()))
                 .collect()
         })
         .map_err(|error| error.to_string());
-    let there = by_libpq(libpq, text);
+    let theirs = parse_with_libpq(libpq, text);
     // libpq's message can quote only the first byte of a multibyte character.
-    let there = match there {
-        Err(why) if why.contains('\u{fffd}') => Err(here.clone().err().unwrap_or(why)),
-        there => there,
+    let theirs = match theirs {
+        Err(why) if why.contains('\u{fffd}') => Err(ours.clone().err().unwrap_or(why)),
+        theirs => theirs,
     };
-    if libpq.version < 180_000 && there.is_err() && here.is_ok() {
+    if libpq.version < 180_000 && theirs.is_err() && ours.is_ok() {
         return Ok(());
     }
-    prop_assert_eq!(here, there, "{:?}", text);
+    prop_assert_eq!(ours, theirs, "{:?}", text);
     Ok(())
 }
 
 #[test]
-fn strings_of_the_manual_and_odd_ones_are_read_alike() {
+fn parses_examples_and_edge_cases_like_libpq() {
     for text in [
         "",
         " \t\n",
@@ -227,7 +227,7 @@ fn every_keyword_of_the_newest_libpq_is_known() {
     };
     let empty = CString::new("").expect("no NUL");
     let mut names = Vec::new();
-    // SAFETY: as in `by_libpq`.
+    // SAFETY: as in `parse_with_libpq`.
     unsafe {
         let rows = (libpq.parse)(empty.as_ptr(), std::ptr::null_mut());
         let mut at = rows;
@@ -256,28 +256,28 @@ fn every_keyword_of_the_newest_libpq_is_known() {
 }
 
 /// Returns the error with which libpq rejects the options before connecting, or `None` if it attempts to connect.
-fn refused_by_libpq(libpq: &Libpq, text: &str) -> Option<String> {
+fn libpq_validation_error(libpq: &Libpq, text: &str) -> Option<String> {
     let text = CString::new(text).expect("without NUL");
     // SAFETY: the message is copied before its connection is freed.
-    let said = unsafe {
+    let message = unsafe {
         let connection = (libpq.connect)(text.as_ptr());
-        let said = CStr::from_ptr((libpq.message)(connection))
+        let message = CStr::from_ptr((libpq.message)(connection))
             .to_string_lossy()
             .trim()
             .to_owned();
         (libpq.finish)(connection);
-        said
+        message
     };
-    (!said.starts_with("connection to server")).then_some(said)
+    (!message.starts_with("connection to server")).then_some(message)
 }
 
 #[test]
-fn values_are_refused_before_a_server_is_looked_for_as_libpq_refuses_them() {
+fn validates_option_values_like_libpq() {
     let Some(libpq) = libpq_18() else {
         return;
     };
     let nowhere = Path::new("/nowhere");
-    let environment = Environment::of([("HOME".to_owned(), "/nowhere".to_owned())], "ann", nowhere);
+    let environment = Environment::new([("HOME".to_owned(), "/nowhere".to_owned())], "ann", nowhere);
     for text in [
         "",
         "sslmode=Require",
@@ -323,19 +323,19 @@ fn values_are_refused_before_a_server_is_looked_for_as_libpq_refuses_them() {
         "connect_timeout=99999999999",
     ] {
         let text = format!("host=/nowhere {text}");
-        let options = in_force(&Options::parse(&text).expect("valid"), &environment).expect("valid options");
-        let here = check(&options).err().map(|error| error.to_string());
-        let there = refused_by_libpq(libpq, &text);
+        let options = effective_options(&Options::parse(&text).expect("valid"), &environment).expect("valid options");
+        let ours = check(&options).err().map(|error| error.to_string());
+        let theirs = libpq_validation_error(libpq, &text);
         if text.ends_with("sslmode=''") {
             // Known difference: pgctl treats an empty value as unset.
-            assert!(here.is_none() && there.is_some(), "{here:?}, {there:?}");
+            assert!(ours.is_none() && theirs.is_some(), "{ours:?}, {theirs:?}");
         } else if text.contains("connect_timeout") {
             // libpq parses the timeout only after it has found a socket, so there is nothing to compare with.
-            assert_eq!(here.is_none(), text.ends_with("' 5 '"), "{text}");
+            assert_eq!(ours.is_none(), text.ends_with("' 5 '"), "{text}");
         } else {
             // The messages differ in quoting, and in whether they repeat a method's "!".
             let words = |message: String| message.replace(['"', '!'], "");
-            assert_eq!(here.map(words), there.map(words), "{text}");
+            assert_eq!(ours.map(words), theirs.map(words), "{text}");
         }
     }
 }
@@ -393,7 +393,7 @@ fn any_string() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn any_string_and_a_mangled_one_are_read_alike(
+    fn parses_random_and_corrupted_strings_like_libpq(
         (text, mangled) in any_string().prop_flat_map(|text| (Just(text.clone()), mangled::text(&text))),
     ) {
         compare(&text)?;

@@ -1,6 +1,6 @@
 //! Implements [`BackupSource`] for the local server, which streams its data directory as one archive.
 
-use crate::backup::base_backup_stream::{BaseBackupStream, Wanted};
+use crate::backup::base_backup_stream::{BaseBackupStream, BaseBackupOptions};
 use crate::processes::postmaster::set_oom_score;
 use crate::{Instance, PgError};
 use agent_core::pg::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
@@ -10,33 +10,33 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::time::Duration;
 
-const SQL_WITHIN: Duration = Duration::from_secs(5);
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Used to run programs at idle I/O priority.
 const IONICE: &str = "/usr/bin/ionice";
 /// The first version that sends all of its archives in one stream.
-const STREAMED_SINCE: u32 = 15;
+const SINGLE_STREAM_VERSION: u32 = 15;
 
 impl Instance {
     async fn source_facts(&self) -> Result<SourceFacts, PgError> {
         let control = self.existing_control()?;
-        let session = self.session(&[], SQL_WITHIN).await?;
+        let session = self.session(&[], SQL_TIMEOUT).await?;
         let standby = session
             .text(
                 "check whether the server is in recovery",
                 "SELECT pg_is_in_recovery()",
-                SQL_WITHIN,
+                SQL_TIMEOUT,
             )
             .await?;
         // `pg_tblspc` is modified whenever a link is added. The two timestamps may come from different clocks, hence
         // the margin of one minute.
-        let fresh = "SELECT EXISTS (SELECT FROM pg_tablespace WHERE pg_tablespace_location(oid) <> '') \
+        let new_tablespaces = "SELECT EXISTS (SELECT FROM pg_tablespace WHERE pg_tablespace_location(oid) <> '') \
                      AND (pg_stat_file('pg_tblspc')).modification > checkpoint_time - interval '1 minute' \
                      FROM pg_control_checkpoint()";
-        let fresh = session
-            .text("check for new tablespaces", fresh, SQL_WITHIN)
+        let new_tablespaces = session
+            .text("check for new tablespaces", new_tablespaces, SQL_TIMEOUT)
             .await?;
         Ok(SourceFacts {
-            new_tablespaces: fresh.as_deref() == Some("t"),
+            new_tablespaces: new_tablespaces.as_deref() == Some("t"),
             system_id: control.file.system_id,
             segment_bytes: control.segment_size,
             checksums: control.file.checksums,
@@ -51,7 +51,7 @@ impl Instance {
     /// Normally WAL comes from the archive, so that no WAL rate can fail a backup. Before version 15 the copy is made
     /// by `pg_basebackup`, which would then wait indefinitely for this node's archiver.
     fn backs_up_wal(&self) -> bool {
-        self.major() < STREAMED_SINCE
+        self.major() < SINGLE_STREAM_VERSION
     }
 
     async fn relation_of_file(&self, file: &str) -> Option<String> {
@@ -64,30 +64,30 @@ impl Instance {
             }
             _ => return None,
         };
-        let doing = "identify a damaged relation";
+        let action = "identify a damaged relation";
         let name = format!("SELECT datname FROM pg_database WHERE oid = {database}");
-        let session = self.session(&[], SQL_WITHIN).await.ok()?;
-        let database = session.text(doing, &name, SQL_WITHIN).await.ok()??;
+        let session = self.session(&[], SQL_TIMEOUT).await.ok()?;
+        let database = session.text(action, &name, SQL_TIMEOUT).await.ok()??;
         let relation = format!("SELECT pg_filenode_relation({tablespace}, {filenode})");
-        let session = self.session_in(&database, SQL_WITHIN).await.ok()?;
-        let relation = session.text(doing, &relation, SQL_WITHIN).await.ok()??;
+        let session = self.session_in(&database, SQL_TIMEOUT).await.ok()?;
+        let relation = session.text(action, &relation, SQL_TIMEOUT).await.ok()??;
         Some(format!("relation \"{relation}\" in database \"{database}\""))
     }
 
     /// Starts a base backup and returns its archive stream.
     async fn archive_stream(&self, max_rate_kb: Option<u32>) -> Result<Box<dyn ArchiveStream>, PgError> {
-        let session = self.session(&[], SQL_WITHIN).await?;
-        let outside = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
+        let session = self.session(&[], SQL_TIMEOUT).await?;
+        let external_tablespaces = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
                        WHERE pg_tablespace_location(oid) <> ''";
-        let outside = session.text("list the tablespaces", outside, SQL_WITHIN).await?;
-        let outside = outside.filter(|names| !names.is_empty());
-        if let Some(names) = &outside
-            && self.major() < STREAMED_SINCE
+        let external_tablespaces = session.text("list the tablespaces", external_tablespaces, SQL_TIMEOUT).await?;
+        let external_tablespaces = external_tablespaces.filter(|names| !names.is_empty());
+        if let Some(names) = &external_tablespaces
+            && self.major() < SINGLE_STREAM_VERSION
         {
             return Err(PgError::Unusable {
                 path: self.config().data_dir.clone(),
                 why: format!(
-                    "backing up external tablespaces ({names}) requires PostgreSQL {STREAMED_SINCE} or \
+                    "backing up external tablespaces ({names}) requires PostgreSQL {SINGLE_STREAM_VERSION} or \
                      later; move their contents (ALTER TABLE ... SET TABLESPACE pg_default) and drop \
                      them, or back up with pg_basebackup"
                 ),
@@ -98,27 +98,27 @@ impl Instance {
             let slot =
                 "SELECT pg_create_physical_replication_slot('pgctlbackup_' || pg_backend_pid(), true, true)";
             session
-                .execute("retain WAL for a backup", slot, SQL_WITHIN)
+                .execute("retain WAL for a backup", slot, SQL_TIMEOUT)
                 .await?;
         }
-        if self.major() < STREAMED_SINCE {
-            return self.copy_by_program(max_rate_kb, session);
+        if self.major() < SINGLE_STREAM_VERSION {
+            return self.stream_with_pg_basebackup(max_rate_kb, session);
         }
         let config = self.config();
-        let wanted = Wanted {
+        let options = BaseBackupOptions {
             target: pg_client::Target::socket(&config.socket_dir, config.port, &config.superuser),
             max_rate_kb,
         };
-        Ok(Box::new(BaseBackupStream::begin(wanted, session)))
+        Ok(Box::new(BaseBackupStream::begin(options, session)))
     }
 
-    async fn close_segment(&self) -> Result<Lsn, PgError> {
-        let doing = "switch to a new WAL segment";
-        let session = self.session(&[], SQL_WITHIN).await?;
-        let lsn = session.text(doing, "SELECT pg_switch_wal()", SQL_WITHIN).await?;
+    async fn switch_segment(&self) -> Result<Lsn, PgError> {
+        let action = "switch to a new WAL segment";
+        let session = self.session(&[], SQL_TIMEOUT).await?;
+        let lsn = session.text(action, "SELECT pg_switch_wal()", SQL_TIMEOUT).await?;
         lsn.and_then(|lsn| lsn.parse().ok()).ok_or(PgError::Deadline {
-            doing,
-            after: SQL_WITHIN,
+            action,
+            after: SQL_TIMEOUT,
             why: "the server returned no WAL position".to_owned(),
         })
     }
@@ -141,7 +141,7 @@ impl BackupSource for Instance {
     }
 
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {
-        Box::pin(async move { self.close_segment().await.map_err(|error| error.to_string()) })
+        Box::pin(async move { self.switch_segment().await.map_err(|error| error.to_string()) })
     }
 
     fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -166,7 +166,7 @@ impl BackupSource for Instance {
     }
 
     #[allow(unsafe_code)]
-    fn at_low_priority(&self, program: &str) -> std::process::Command {
+    fn low_priority_command(&self, program: &str) -> std::process::Command {
         let path = self.binaries().program(program);
         let mut command = self.account().command(Path::new("nice"), |command| {
             // SAFETY: between fork and exec this makes system calls on constants, and allocates nothing.

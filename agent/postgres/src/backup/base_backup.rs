@@ -1,6 +1,6 @@
 //! Creates the data directory from a base backup of a running server.
 
-use super::program_copy::CHECKSUM_FAILURE;
+use super::pg_basebackup::CHECKSUM_FAILURE;
 use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
 use crate::data_directory::control_file;
@@ -34,40 +34,40 @@ impl Instance {
         from: &Upstream,
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<(), PgError> {
-        let result = self.base_backup_unnoted(from, progress).await;
-        self.note(result)
+        let result = self.base_backup_inner(from, progress).await;
+        self.record_result(result)
     }
 
-    async fn base_backup_unnoted(
+    async fn base_backup_inner(
         &self,
         from: &Upstream,
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<(), PgError> {
         let _claim = self.claim("take a base backup", "base backup")?;
         self.require_absent()?;
-        let tablespaces = self.tablespaces_of(from).await?;
+        let tablespaces = self.source_tablespaces(from).await?;
         let copied = self.copy_by_best_method(from, &tablespaces, progress).await;
         match &copied {
             Ok(_) => self.last_copy_was_damaged().store(false, Ordering::Relaxed),
             Err(PgError::DamagedPage { .. }) => self.last_copy_was_damaged().store(true, Ordering::Relaxed),
             // Discard the partial copy, because the agent may need the same volume.
             Err(error) if error.to_string().contains("No space left on device") => {
-                self.unfinished_place()?;
-                self.mappings(&tablespaces)?;
+                self.create_staging_dir()?;
+                self.tablespace_mappings(&tablespaces)?;
             }
             Err(error) if may_persist(error) => {
                 self.refused_resumes().fetch_add(1, Ordering::Relaxed);
             }
             Err(_) => {}
         }
-        let place = copied?;
+        let dir = copied?;
         self.refused_resumes().store(0, Ordering::Relaxed);
-        control_file::check_copy(&place)?;
+        control_file::check_copy(&dir)?;
         if from.outside {
-            self.complete_configuration(&place)?;
+            self.complete_configuration(&dir)?;
         }
-        self.restore_node_files(&place)?;
-        self.finish(&place)
+        self.restore_node_files(&dir)?;
+        self.install_data_dir(&dir)
     }
 
     /// Transfers only the differences if this node has much of the data. Returns the directory of the copy.
@@ -82,17 +82,17 @@ impl Instance {
         }
         self.finish_deletion()?;
         let previous = self.reusable_data().await;
-        if let Some(place) = self.interrupted_copy(tablespaces.to_vec()).await {
-            self.resume_copy(from, &place, previous, &progress).await?;
-            return Ok(place);
+        if let Some(dir) = self.interrupted_copy(tablespaces.to_vec()).await {
+            self.resume_copy(from, &dir, previous, &progress).await?;
+            return Ok(dir);
         }
         if previous.is_some() {
-            let place = self.unfinished_place()?;
-            match self.resume_copy(from, &place, previous, &progress).await {
+            let dir = self.create_staging_dir()?;
+            match self.resume_copy(from, &dir, previous, &progress).await {
                 Err(error) if may_persist(&error) => {
                     tracing::warn!(%error, "could not reuse the old data directory; copying everything");
                 }
-                result => return result.map(|()| place),
+                result => return result.map(|()| dir),
             }
         }
         self.full_copy(from, tablespaces, progress).await
@@ -106,15 +106,15 @@ impl Instance {
         progress: impl Fn(u64, Option<u64>) + Send,
     ) -> Result<PathBuf, PgError> {
         self.refused_resumes().store(0, Ordering::Relaxed);
-        let place = self.unfinished_place()?;
-        let mappings = self.mappings(tablespaces)?;
+        let dir = self.create_staging_dir()?;
+        let tablespace_mappings = self.tablespace_mappings(tablespaces)?;
         let credentials = self.credentials();
         let program = Program::new("pg_basebackup")
             .arg("--pgdata")
-            .arg(&place)
+            .arg(&dir)
             .arg(format!(
                 "--dbname={}",
-                self.source(from, &credentials.replication_user, None)?
+                self.source_conninfo(from, &credentials.replication_user, None)?
             ))
             .arg("--wal-method=stream")
             .arg("--checkpoint=fast")
@@ -122,7 +122,7 @@ impl Instance {
             .arg("--no-password")
             .arg("--progress")
             .env("PGPASSWORD", credentials.replication_password.expose().to_owned());
-        let program = mappings.into_iter().fold(program, Program::arg);
+        let program = tablespace_mappings.into_iter().fold(program, Program::arg);
         // The next attempt normally has another source. If that one is damaged too, a standby is better than none.
         let program = match self.copy_found_damage() {
             true => program.arg("--no-verify-checksums"),
@@ -137,16 +137,16 @@ impl Instance {
                 None => false,
             })
             .await;
-        if matches!(&copied, Err(PgError::Program { said, .. }) if said.contains(CHECKSUM_FAILURE)) {
+        if matches!(&copied, Err(PgError::Program { output: said, .. }) if said.contains(CHECKSUM_FAILURE)) {
             self.last_copy_was_damaged().store(true, Ordering::Relaxed);
         }
-        copied.map(|_| place)
+        copied.map(|_| dir)
     }
 
     /// Creates missing configuration files. Debian keeps them outside the data directory, so a copy has none.
-    fn complete_configuration(&self, place: &Path) -> Result<(), PgError> {
+    fn complete_configuration(&self, dir: &Path) -> Result<(), PgError> {
         for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
-            let file = place.join(name);
+            let file = dir.join(name);
             if !file.exists() {
                 let text = "# The source server keeps its configuration outside its data directory.\n";
                 durable_file::replace(&file, text, CONF_MODE)?;
@@ -158,24 +158,24 @@ impl Instance {
 
 impl Instance {
     /// Empties the directories for the source's `tablespaces`, and returns the options of `pg_basebackup` for them.
-    fn mappings(&self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
-        let mut mappings = Vec::new();
+    fn tablespace_mappings(&self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
+        let mut tablespace_mappings = Vec::new();
         for location in tablespaces {
-            let place = self.place_tablespace(Path::new(location), false)?;
+            let dir = self.stage_tablespace(Path::new(location), false)?;
             let escaped = |path: &str| path.replace('=', r"\=");
-            mappings.push(format!(
+            tablespace_mappings.push(format!(
                 "--tablespace-mapping={}={}",
                 escaped(location),
-                escaped(&place.display().to_string())
+                escaped(&dir.display().to_string())
             ));
         }
-        Ok(mappings)
+        Ok(tablespace_mappings)
     }
 }
 
 impl Instance {
     /// Builds the connection string for a program that copies from `from`.
-    pub(crate) fn source(
+    pub(crate) fn source_conninfo(
         &self,
         from: &Upstream,
         user: &str,
@@ -233,13 +233,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn progress_is_read_as_the_program_writes_it(done in 0..1_u64 << 40, total in 1..1_u64 << 40) {
+        fn parses_any_progress_line(done in 0..1_u64 << 40, total in 1..1_u64 << 40) {
             let line = format!("{done:>12}/{total} kB ({}%), 0/1 tablespace", done * 100 / total);
             prop_assert_eq!(parse_progress(&line), Some((done * 1024, Some(total * 1024))));
         }
 
         #[test]
-        fn mangled_progress_is_a_number_or_another_line(
+        fn mangled_progress_is_parsed_or_ignored(
             line in prop_oneof![
                 mangled::any_text(0..80),
                 mangled::text("  23456/78901 kB (29%), 0/1 tablespace (...data/base/1/1255)"),

@@ -11,25 +11,25 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many chunks are buffered between the server and the reader.
-const AHEAD: usize = 4;
+const BUFFERED_CHUNKS: usize = 4;
 /// The limit on a message's size. The server's messages are at most 64 KiB here.
-const MESSAGE_MAX: usize = 64 << 20;
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The minimum size of each chunk that is passed on, except the last.
-const PIECE: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 const DATA_CORRUPTED: &[u8] = b"XX001";
 const MAX_WARNINGS: usize = 100;
 
 /// The options of a `BASE_BACKUP` command.
-pub struct Wanted {
+pub struct BaseBackupOptions {
     /// The local server, over its socket.
     pub target: Target,
     pub max_rate_kb: Option<u32>,
 }
 
-impl Wanted {
+impl BaseBackupOptions {
     fn command(&self) -> String {
         let mut command = "BASE_BACKUP ( LABEL 'pgctl', CHECKPOINT 'fast', WAIT 0, MANIFEST 'yes'".to_owned();
         if let Some(rate) = self.max_rate_kb {
@@ -42,31 +42,31 @@ impl Wanted {
 
 /// A base backup in progress. Dropping it cancels the backup.
 pub struct BaseBackupStream<K> {
-    pieces: mpsc::Receiver<Vec<u8>>,
+    chunks: mpsc::Receiver<Vec<u8>>,
     /// The task that reads from the server. `None` once its result was taken.
-    copying: Option<JoinHandle<Result<Vec<String>, String>>>,
+    task: Option<JoinHandle<Result<Vec<String>, String>>>,
     checksum_failures: Vec<String>,
     /// A value that must live as long as the backup, such as a session.
-    _kept: K,
+    _resource: K,
 }
 
 impl<K> Drop for BaseBackupStream<K> {
     fn drop(&mut self) {
-        if let Some(copying) = &self.copying {
-            copying.abort();
+        if let Some(task) = &self.task {
+            task.abort();
         }
     }
 }
 
 impl<K> BaseBackupStream<K> {
-    /// Starts the backup. `kept` is dropped with the stream.
-    pub fn begin(wanted: Wanted, kept: K) -> BaseBackupStream<K> {
-        let (into, pieces) = mpsc::channel(AHEAD);
+    /// Starts the backup. `resource` is dropped with the stream.
+    pub fn begin(options: BaseBackupOptions, resource: K) -> BaseBackupStream<K> {
+        let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS);
         BaseBackupStream {
-            pieces,
-            copying: Some(tokio::spawn(copy(wanted, into))),
+            chunks,
+            task: Some(tokio::spawn(copy(options, sender))),
             checksum_failures: Vec::new(),
-            _kept: kept,
+            _resource: resource,
         }
     }
 }
@@ -74,13 +74,13 @@ impl<K> BaseBackupStream<K> {
 impl<K: Send> ArchiveStream for BaseBackupStream<K> {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
         Box::pin(async move {
-            if let Some(piece) = self.pieces.recv().await {
-                return Ok(Some(piece));
+            if let Some(chunk) = self.chunks.recv().await {
+                return Ok(Some(chunk));
             }
-            let Some(copying) = self.copying.take() else {
+            let Some(task) = self.task.take() else {
                 return Ok(None);
             };
-            let outcome = copying.await.map_err(|error| error.to_string())?;
+            let outcome = task.await.map_err(|error| error.to_string())?;
             self.checksum_failures = outcome.map_err(|why| format!("base backup failed: {why}"))?;
             Ok(None)
         })
@@ -91,10 +91,10 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
     }
 }
 
-/// Runs the backup and sends the merged archive to `into`. Returns the checksum failures.
-async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>, String> {
-    let mut server = Server::connect(wanted.target.clone()).await?;
-    server.query(&wanted.command()).await?;
+/// Runs the backup and sends the merged archive to `sender`. Returns the checksum failures.
+async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>, String> {
+    let mut server = ReplicationConnection::connect(options.target.clone()).await?;
+    server.query(&options.command()).await?;
     let mut merger = Merger::default();
     let mut is_manifest = false;
     let mut complete = false;
@@ -109,15 +109,15 @@ async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>
         };
         match kind {
             b'D' => {
-                if let Some((oid, location)) = tablespace(&server.body)? {
-                    merger.tablespace(oid, &location)?;
+                if let Some((oid, location)) = parse_tablespace_row(&server.body)? {
+                    merger.add_tablespace(oid, &location)?;
                 }
             }
             b'd' => match server.body.split_first() {
-                Some((b'n', names)) => merger.begin(archive_of(names)?)?,
+                Some((b'n', names)) => merger.begin(parse_archive_name(names)?)?,
                 Some((b'm', _)) => is_manifest = true,
-                Some((b'd', piece)) if is_manifest => merger.manifest(piece),
-                Some((b'd', piece)) => merger.feed(piece)?,
+                Some((b'd', chunk)) if is_manifest => merger.feed_manifest(chunk),
+                Some((b'd', chunk)) => merger.feed(chunk)?,
                 // A progress report.
                 Some((b'p', _)) => {}
                 other => {
@@ -130,43 +130,43 @@ async fn copy(wanted: Wanted, into: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>
                 }
             },
             b'c' => {
-                merger.end()?;
+                merger.finish()?;
                 complete = true;
             }
             b'Z' if complete => return Ok(Vec::new()),
             b'Z' => return Err("the server sent no data".to_owned()),
             // RowDescription, CommandComplete and CopyOutResponse need no action.
             b'T' | b'C' | b'H' => {}
-            other => return Err(unknown(other)),
+            other => return Err(unexpected_message(other)),
         }
-        let enough = if complete { 1 } else { PIECE };
-        if merger.made() >= enough && into.send(merger.take()).await.is_err() {
+        let min_bytes = if complete { 1 } else { CHUNK_BYTES };
+        if merger.buffered_len() >= min_bytes && sender.send(merger.take()).await.is_err() {
             return Err("the reader closed the backup stream".to_owned());
         }
     }
 }
 
-fn unknown(kind: u8) -> String {
+fn unexpected_message(kind: u8) -> String {
     format!("unexpected message type {:?} from the server", char::from(kind))
 }
 
 /// Parses a row of the server's tablespace list. Returns `None` for the data directory, and for rows of other results.
-fn tablespace(row: &[u8]) -> Result<Option<(u32, String)>, String> {
-    let odd = || "could not parse the server's tablespace list".to_owned();
-    let mut rest = row.get(2..).ok_or_else(odd)?;
+fn parse_tablespace_row(row: &[u8]) -> Result<Option<(u32, String)>, String> {
+    let parse_error = || "could not parse the server's tablespace list".to_owned();
+    let mut rest = row.get(2..).ok_or_else(parse_error)?;
     let columns = u16::from_be_bytes([row[0], row[1]]);
     let mut values = Vec::new();
     for _ in 0..columns {
-        let (length, after) = rest.split_first_chunk::<4>().ok_or_else(odd)?;
+        let (length, after) = rest.split_first_chunk::<4>().ok_or_else(parse_error)?;
         // -1 is NULL.
         let length = usize::try_from(i32::from_be_bytes(*length)).ok();
-        let (value, after) = after.split_at_checked(length.unwrap_or(0)).ok_or_else(odd)?;
+        let (value, after) = after.split_at_checked(length.unwrap_or(0)).ok_or_else(parse_error)?;
         values.push(length.map(|_| String::from_utf8_lossy(value).into_owned()));
         rest = after;
     }
     match values.as_slice() {
         [Some(oid), Some(location), _] => {
-            let oid = oid.parse().map_err(|_| odd())?;
+            let oid = oid.parse().map_err(|_| parse_error())?;
             Ok(Some((oid, location.clone())))
         }
         _ => Ok(None),
@@ -174,7 +174,7 @@ fn tablespace(row: &[u8]) -> Result<Option<(u32, String)>, String> {
 }
 
 /// Returns the tablespace OID for an archive named `OID.tar`, or `None` for `base.tar`.
-fn archive_of(names: &[u8]) -> Result<Option<u32>, String> {
+fn parse_archive_name(names: &[u8]) -> Result<Option<u32>, String> {
     let name = names.split(|byte| *byte == 0).next().unwrap_or_default();
     let name = String::from_utf8_lossy(name);
     match name.strip_suffix(".tar") {
@@ -185,24 +185,24 @@ fn archive_of(names: &[u8]) -> Result<Option<u32>, String> {
 }
 
 /// A replication connection over the server's Unix socket.
-struct Server {
+struct ReplicationConnection {
     stream: BufReader<Box<dyn Stream>>,
     /// The body of the last message.
     body: Vec<u8>,
     warnings: Vec<String>,
 }
 
-impl Server {
-    async fn connect(target: Target) -> Result<Server, String> {
+impl ReplicationConnection {
+    async fn connect(target: Target) -> Result<ReplicationConnection, String> {
         let target = target
             .with("replication", "true")
             .with("application_name", "pgctl-backup");
-        let connection = tokio::time::timeout(CONNECT_WITHIN, target.connect())
+        let connection = tokio::time::timeout(CONNECT_TIMEOUT, target.connect())
             .await
             .map_err(|_| "connection to the server's socket timed out".to_owned())?
             .map_err(|error| format!("could not connect to socket {error}"))?;
-        Ok(Server {
-            stream: BufReader::with_capacity(PIECE, connection.into_stream()),
+        Ok(ReplicationConnection {
+            stream: BufReader::with_capacity(CHUNK_BYTES, connection.into_stream()),
             body: Vec::new(),
             warnings: Vec::new(),
         })
@@ -228,18 +228,18 @@ impl Server {
             let kind = self.stream.read_u8().await.map_err(lost)?;
             let length = self.stream.read_u32().await.map_err(lost)?;
             let length = usize::try_from(length).unwrap_or(usize::MAX).saturating_sub(4);
-            if length > MESSAGE_MAX {
-                return Err(unknown(kind));
+            if length > MAX_MESSAGE_BYTES {
+                return Err(unexpected_message(kind));
             }
             self.body.resize(length, 0);
             self.stream.read_exact(&mut self.body).await.map_err(lost)?;
             match kind {
-                b'E' => return Err(said(&self.body)),
+                b'E' => return Err(error_message(&self.body)),
                 b'N' => {
-                    let said = said(&self.body);
-                    tracing::info!(said, "received a server notice during the base backup");
+                    let notice = error_message(&self.body);
+                    tracing::info!(said = notice, "received a server notice during the base backup");
                     if field(&self.body, b'V') == Some(b"WARNING") && self.warnings.len() < MAX_WARNINGS {
-                        self.warnings.push(said);
+                        self.warnings.push(notice);
                     }
                 }
                 b'S' => {}
@@ -255,10 +255,10 @@ fn field(body: &[u8], kind: u8) -> Option<&[u8]> {
 }
 
 /// Formats an error or a notice, with its detail and hint.
-fn said(body: &[u8]) -> String {
+fn error_message(body: &[u8]) -> String {
     let fields = body.split(|byte| *byte == 0).filter_map(<[u8]>::split_first);
-    let wanted = fields.filter(|(kind, _)| matches!(kind, b'M' | b'D' | b'H'));
-    let texts: Vec<String> = wanted
+    let relevant = fields.filter(|(kind, _)| matches!(kind, b'M' | b'D' | b'H'));
+    let texts: Vec<String> = relevant
         .map(|(_, text)| String::from_utf8_lossy(text).into_owned())
         .collect();
     texts.join("; ")
@@ -279,40 +279,40 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_tablespaces_are_told_from_others() {
-        let of = |values: &[Option<&str>]| tablespace(&row(values));
+    fn distinguishes_tablespace_rows_from_others() {
+        let parse = |values: &[Option<&str>]| parse_tablespace_row(&row(values));
         let fast = Some((16_384, "/srv/fast".to_owned()));
-        assert_eq!(of(&[Some("16384"), Some("/srv/fast"), None]), Ok(fast));
-        assert_eq!(of(&[None, None, Some("1")]), Ok(None), "the data directory");
-        assert_eq!(of(&[Some("0/2000028"), Some("1")]), Ok(None), "the start position");
-        assert!(of(&[Some("x"), Some("/a"), None]).is_err());
-        let whole = row(&[Some("16384"), Some("/srv/fast"), None]);
-        for length in 0..whole.len() {
-            assert!(tablespace(&whole[..length]).is_err(), "cut off at {length}");
+        assert_eq!(parse(&[Some("16384"), Some("/srv/fast"), None]), Ok(fast));
+        assert_eq!(parse(&[None, None, Some("1")]), Ok(None), "the data directory");
+        assert_eq!(parse(&[Some("0/2000028"), Some("1")]), Ok(None), "the start position");
+        assert!(parse(&[Some("x"), Some("/a"), None]).is_err());
+        let complete = row(&[Some("16384"), Some("/srv/fast"), None]);
+        for length in 0..complete.len() {
+            assert!(parse_tablespace_row(&complete[..length]).is_err(), "cut off at {length}");
         }
     }
 
     #[test]
-    fn archives_are_told_by_their_names() {
-        assert_eq!(archive_of(b"base.tar\0\0"), Ok(None));
-        assert_eq!(archive_of(b"16384.tar\0/srv/fast\0"), Ok(Some(16_384)));
-        assert!(archive_of(b"16384.tar.gz\0\0").is_err() && archive_of(b"").is_err());
+    fn parses_archive_names() {
+        assert_eq!(parse_archive_name(b"base.tar\0\0"), Ok(None));
+        assert_eq!(parse_archive_name(b"16384.tar\0/srv/fast\0"), Ok(Some(16_384)));
+        assert!(parse_archive_name(b"16384.tar.gz\0\0").is_err() && parse_archive_name(b"").is_err());
     }
 
     #[test]
-    fn what_the_server_says_is_passed_on() {
+    fn formats_message_detail_and_hint() {
         let body = b"SERROR\0C42501\0Mno\0Dbecause\0Htry\0Fx.c\0\0";
-        assert_eq!(said(body), "no; because; try");
+        assert_eq!(error_message(body), "no; because; try");
     }
 
     #[test]
-    fn the_order_says_what_is_wanted() {
-        let mut wanted = Wanted {
+    fn command_includes_requested_options() {
+        let mut options = BaseBackupOptions {
             target: Target::socket("/nowhere", 5432, "postgres"),
             max_rate_kb: None,
         };
-        assert!(!wanted.command().contains("MAX_RATE"));
-        wanted.max_rate_kb = Some(1024);
-        assert!(wanted.command().ends_with("MAX_RATE 1024)"));
+        assert!(!options.command().contains("MAX_RATE"));
+        options.max_rate_kb = Some(1024);
+        assert!(options.command().ends_with("MAX_RATE 1024)"));
     }
 }

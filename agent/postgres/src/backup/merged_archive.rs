@@ -4,11 +4,11 @@
 //! names them), then the data directory, and finally the manifest.
 
 /// The size of a tar header. File contents are padded to a multiple of it.
-const BLOCK: usize = 512;
+const BLOCK_SIZE: usize = 512;
 /// The longest name or link target that fits in a header.
 const NAME_MAX: usize = 99;
 /// The two empty blocks that end an archive.
-const END: usize = 2 * BLOCK;
+const END_MARKER_BYTES: usize = 2 * BLOCK_SIZE;
 const MANIFEST: &str = "backup_manifest";
 const FILE: u8 = b'0';
 const LINK: u8 = b'2';
@@ -20,7 +20,7 @@ pub(crate) struct Merger {
     prefix: String,
     header: Vec<u8>,
     /// The bytes of the current file's content and padding that are still to come.
-    left: u64,
+    remaining: u64,
     /// Whether the current archive's end marker was seen.
     ended: bool,
     manifest: Vec<u8>,
@@ -29,7 +29,7 @@ pub(crate) struct Merger {
 
 impl Merger {
     /// Writes the link for a tablespace.
-    pub(crate) fn tablespace(&mut self, oid: u32, location: &str) -> Result<(), String> {
+    pub(crate) fn add_tablespace(&mut self, oid: u32, location: &str) -> Result<(), String> {
         if !location.starts_with('/') {
             return Err(format!(
                 "tablespace {oid} is an in-place tablespace ({location}), which PostgreSQL supports \
@@ -43,14 +43,14 @@ impl Merger {
 
     /// Starts the next archive: that of a tablespace or, with `None`, of the data directory.
     pub(crate) fn begin(&mut self, tablespace: Option<u32>) -> Result<(), String> {
-        self.end_archive()?;
+        self.check_at_boundary()?;
         self.prefix = tablespace.map_or(String::new(), |oid| format!("pg_tblspc/{oid}/"));
         self.ended = false;
         Ok(())
     }
 
-    fn end_archive(&self) -> Result<(), String> {
-        match self.left > 0 || !self.header.is_empty() {
+    fn check_at_boundary(&self) -> Result<(), String> {
+        match self.remaining > 0 || !self.header.is_empty() {
             true => Err("the server's archive ends in the middle of a file".to_owned()),
             false => Ok(()),
         }
@@ -59,25 +59,25 @@ impl Merger {
     /// Consumes the next bytes of the current archive.
     pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
-            if self.left > 0 {
-                let now = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
-                self.out.extend_from_slice(&bytes[..now]);
-                self.left -= now as u64;
-                bytes = &bytes[now..];
+            if self.remaining > 0 {
+                let count = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(bytes.len());
+                self.out.extend_from_slice(&bytes[..count]);
+                self.remaining -= count as u64;
+                bytes = &bytes[count..];
                 continue;
             }
-            let now = (BLOCK - self.header.len()).min(bytes.len());
-            self.header.extend_from_slice(&bytes[..now]);
-            bytes = &bytes[now..];
-            if self.header.len() == BLOCK {
+            let count = (BLOCK_SIZE - self.header.len()).min(bytes.len());
+            self.header.extend_from_slice(&bytes[..count]);
+            bytes = &bytes[count..];
+            if self.header.len() == BLOCK_SIZE {
                 let header = std::mem::take(&mut self.header);
-                self.take_header(header)?;
+                self.process_header(header)?;
             }
         }
         Ok(())
     }
 
-    fn take_header(&mut self, mut header: Vec<u8>) -> Result<(), String> {
+    fn process_header(&mut self, mut header: Vec<u8>) -> Result<(), String> {
         if header.iter().all(|byte| *byte == 0) {
             self.ended = true;
             return Ok(());
@@ -85,56 +85,56 @@ impl Merger {
         if self.ended {
             return Err("the server's archive has data after its end marker".to_owned());
         }
-        let name = text(&header[..100]);
+        let name = parse_text(&header[..100]);
         // The links to tablespaces were already written.
         if header[156] == LINK && name.trim_start_matches("./").starts_with("pg_tblspc/") {
             return Ok(());
         }
-        let bytes = number(&header[124..136])
+        let bytes = parse_number(&header[124..136])
             .ok_or_else(|| format!("file \"{name}\" has no valid size in the server's archive"))?;
-        self.left = bytes.next_multiple_of(BLOCK as u64);
+        self.remaining = bytes.next_multiple_of(BLOCK_SIZE as u64);
         if !self.prefix.is_empty() {
             put_name(&mut header, &format!("{}{name}", self.prefix))?;
-            seal(&mut header);
+            write_checksum(&mut header);
         }
         self.out.extend(header);
         Ok(())
     }
 
     /// Consumes the next bytes of the manifest.
-    pub(crate) fn manifest(&mut self, bytes: &[u8]) {
+    pub(crate) fn feed_manifest(&mut self, bytes: &[u8]) {
         self.manifest.extend_from_slice(bytes);
     }
 
     /// Appends the manifest and the end marker, after all input was consumed.
-    pub(crate) fn end(&mut self) -> Result<(), String> {
-        self.end_archive()?;
+    pub(crate) fn finish(&mut self) -> Result<(), String> {
+        self.check_at_boundary()?;
         if self.manifest.is_empty() {
             return Err("the server sent no backup manifest".to_owned());
         }
         let manifest = std::mem::take(&mut self.manifest);
         self.out
             .extend(header(MANIFEST, FILE, "", manifest.len() as u64)?);
-        let padding = manifest.len().next_multiple_of(BLOCK) - manifest.len();
+        let padding = manifest.len().next_multiple_of(BLOCK_SIZE) - manifest.len();
         self.out.extend(manifest);
-        self.out.resize(self.out.len() + padding + END, 0);
+        self.out.resize(self.out.len() + padding + END_MARKER_BYTES, 0);
         Ok(())
     }
 
     /// Returns the number of output bytes that have not been taken.
-    pub(crate) fn made(&self) -> usize {
+    pub(crate) fn buffered_len(&self) -> usize {
         self.out.len()
     }
 
     /// Removes and returns the output so far.
     pub(crate) fn take(&mut self) -> Vec<u8> {
-        let room = self.out.capacity();
-        std::mem::replace(&mut self.out, Vec::with_capacity(room))
+        let capacity = self.out.capacity();
+        std::mem::replace(&mut self.out, Vec::with_capacity(capacity))
     }
 }
 
 fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, String> {
-    let mut header = vec![0; BLOCK];
+    let mut header = vec![0; BLOCK_SIZE];
     put_name(&mut header, name)?;
     if target.len() > NAME_MAX {
         return Err(format!(
@@ -149,7 +149,7 @@ fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, Str
     header[156] = kind;
     header[157..157 + target.len()].copy_from_slice(target.as_bytes());
     header[257..265].copy_from_slice(b"ustar\x0000");
-    seal(&mut header);
+    write_checksum(&mut header);
     Ok(header)
 }
 
@@ -162,26 +162,26 @@ fn put_name(header: &mut [u8], name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn seal(header: &mut [u8]) {
+fn write_checksum(header: &mut [u8]) {
     header[148..156].fill(b' ');
     let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
     header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
 }
 
-fn text(field: &[u8]) -> String {
+fn parse_text(field: &[u8]) -> String {
     let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
     String::from_utf8_lossy(&field[..end]).into_owned()
 }
 
 /// Parses a numeric tar field: octal digits or, if the highest bit is set, a big-endian binary number.
-fn number(field: &[u8]) -> Option<u64> {
+fn parse_number(field: &[u8]) -> Option<u64> {
     let (first, rest) = field.split_first()?;
     if first & 0x80 != 0 {
         return rest.iter().try_fold(u64::from(first & 0x7f), |number, byte| {
             Some(number.checked_mul(256)? + u64::from(*byte))
         });
     }
-    u64::from_str_radix(text(field).trim(), 8).ok()
+    u64::from_str_radix(parse_text(field).trim(), 8).ok()
 }
 
 #[cfg(test)]
@@ -191,42 +191,42 @@ mod tests {
     fn entry(name: &str, kind: u8, target: &str, content: &[u8]) -> Vec<u8> {
         let mut entry = header(name, kind, target, content.len() as u64).expect("a header");
         entry.extend_from_slice(content);
-        entry.resize(entry.len().next_multiple_of(BLOCK), 0);
+        entry.resize(entry.len().next_multiple_of(BLOCK_SIZE), 0);
         entry
     }
 
     fn merged(step: usize) -> Vec<u8> {
-        let space = [
+        let tablespace_archive = [
             entry("PG_15_202209061", b'5', "", b""),
             entry("PG_15_202209061/5/16385", FILE, "", &[7; 1000]),
-            vec![0; END],
+            vec![0; END_MARKER_BYTES],
         ];
         let base = [
             entry("backup_label", FILE, "", b"START"),
             entry("./pg_tblspc/16384", LINK, "/srv/fast", b""),
             entry("global/pg_control", FILE, "", &[9; 512]),
-            vec![0; END],
+            vec![0; END_MARKER_BYTES],
         ];
         let mut merger = Merger::default();
-        merger.tablespace(16_384, "/srv/fast").expect("a tablespace");
+        merger.add_tablespace(16_384, "/srv/fast").expect("a tablespace");
         let mut out = merger.take();
-        for (oid, archive) in [(Some(16_384), space.concat()), (None, base.concat())] {
+        for (oid, archive) in [(Some(16_384), tablespace_archive.concat()), (None, base.concat())] {
             merger.begin(oid).expect("begins");
-            for piece in archive.chunks(step) {
-                merger.feed(piece).expect("taken");
+            for chunk in archive.chunks(step) {
+                merger.feed(chunk).expect("taken");
                 out.extend(merger.take());
             }
         }
-        for piece in b"{ manifest }".chunks(step) {
-            merger.manifest(piece);
+        for chunk in b"{ manifest }".chunks(step) {
+            merger.feed_manifest(chunk);
         }
-        merger.end().expect("whole");
+        merger.finish().expect("whole");
         out.extend(merger.take());
         out
     }
 
     #[test]
-    fn the_archives_become_one_however_they_are_cut() {
+    fn merges_archives_for_any_chunk_size() {
         let expected = [
             entry("pg_tblspc/16384", LINK, "/srv/fast", b""),
             entry("pg_tblspc/16384/PG_15_202209061", b'5', "", b""),
@@ -234,7 +234,7 @@ mod tests {
             entry("backup_label", FILE, "", b"START"),
             entry("global/pg_control", FILE, "", &[9; 512]),
             entry(MANIFEST, FILE, "", b"{ manifest }"),
-            vec![0; END],
+            vec![0; END_MARKER_BYTES],
         ]
         .concat();
         for step in [1, 511, 512, 513, 100_000] {
@@ -243,18 +243,18 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_whole_archive_is_refused() {
+    fn rejects_incomplete_or_invalid_archives() {
         let mut merger = Merger::default();
         assert!(
-            merger.tablespace(1, "pg_tblspc/1").is_err(),
+            merger.add_tablespace(1, "pg_tblspc/1").is_err(),
             "in the data directory"
         );
         assert!(
             merger
-                .tablespace(1, &format!("/{}", "x".repeat(NAME_MAX)))
+                .add_tablespace(1, &format!("/{}", "x".repeat(NAME_MAX)))
                 .is_err()
         );
-        assert!(merger.end().is_err(), "no manifest");
+        assert!(merger.finish().is_err(), "no manifest");
         let file = entry("a", FILE, "", b"content");
         merger.begin(Some(1)).expect("begins");
         merger.feed(&file[..600]).expect("taken");
@@ -262,7 +262,7 @@ mod tests {
         let mut merger = Merger::default();
         merger.begin(None).expect("begins");
         merger
-            .feed(&[vec![0; END], file].concat())
+            .feed(&[vec![0; END_MARKER_BYTES], file].concat())
             .expect_err("after its end");
         let mut merger = Merger::default();
         merger.begin(Some(1)).expect("begins");

@@ -4,5 +4,5 @@ pub(crate) mod backup_source;
 pub(crate) mod base_backup;
 pub(crate) mod base_backup_stream;
 pub(crate) mod merged_archive;
-pub(crate) mod program_copy;
+pub(crate) mod pg_basebackup;
 mod resume;

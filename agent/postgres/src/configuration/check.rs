@@ -2,9 +2,9 @@
 //! them.
 
 use crate::configuration::conf_text::quote_setting;
-use crate::configuration::config_errors::complaints;
-use crate::configuration::owned_settings::{owned, same_value};
-use crate::configuration::refused::{nearest_setting, said_of};
+use crate::configuration::config_errors::parse_problems;
+use crate::configuration::owned_settings::{managed_settings, same_value};
+use crate::configuration::rejected_settings::{with_suggestion, config_check_output};
 use crate::processes::account::Account;
 use crate::processes::binaries::Binaries;
 use crate::{Instance, InstanceConfig, PgError, ServerConf};
@@ -20,23 +20,23 @@ use std::process::{Command, Stdio};
 /// # Errors
 ///
 /// Fails if no suitable binaries are found or they cannot be run.
-pub fn refused_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError> {
+pub fn rejected_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError> {
     config.check()?;
     let account = Account::resolve(config)?;
     // This runs a program, so the account must be registered first.
     let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
-    let folder = Folder::make()?;
-    let mut refused = refused_parameters(config, &binaries, &account, &folder.0)?;
+    let dir = ScratchDir::create()?;
+    let mut rejected = rejected_parameters(config, &binaries, &account, &dir.0)?;
     if !config.hba.is_empty() {
-        refused.extend(refused_rules(config, &binaries, &account, &folder.0)?);
+        rejected.extend(rejected_hba_entries(config, &binaries, &account, &dir.0)?);
     }
-    Ok(refused)
+    Ok(rejected)
 }
 
 impl Instance {
     /// Returns a message for each of the cluster-wide `settings` that this server would reject or the agent would
     /// override.
-    pub fn refuses(&self, settings: &ServerSettings) -> Result<Vec<String>, PgError> {
+    pub fn validate_settings(&self, settings: &ServerSettings) -> Result<Vec<String>, PgError> {
         let config = InstanceConfig {
             parameters: settings.parameters.clone(),
             hba: settings.hba.clone(),
@@ -44,13 +44,13 @@ impl Instance {
             initdb_options: Vec::new(),
             ..self.config().clone()
         };
-        let mut refused = refused_settings(&config)?;
+        let mut rejected = rejected_settings(&config)?;
         let conf = ServerConf {
             settings: settings.clone(),
-            ..ServerConf::alone()
+            ..ServerConf::standalone()
         };
         let credentials = self.credentials();
-        let ours = owned(
+        let owned_setting = managed_settings(
             &config,
             &settings.parameters,
             &conf,
@@ -60,93 +60,93 @@ impl Instance {
         );
         // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
         // upstream.
-        let ours = ours
+        let owned_setting = owned_setting
             .into_iter()
-            .filter(|ours| ours.name != "restore_command" || config.wal_commands.is_some());
-        for ours in ours {
-            let wanted = settings.parameters.get(ours.name);
-            if let Some(wanted) = wanted.filter(|wanted| !same_value(&ours.value, wanted)) {
+            .filter(|owned_setting| owned_setting.name != "restore_command" || config.wal_commands.is_some());
+        for owned_setting in owned_setting {
+            let wanted = settings.parameters.get(owned_setting.name);
+            if let Some(wanted) = wanted.filter(|wanted| !same_value(&owned_setting.value, wanted)) {
                 // `conf` has a placeholder for the slot budget, not the cluster's value.
-                let kept = match ours.name {
+                let outcome = match owned_setting.name {
                     "max_slot_wal_keep_size" => "pgctl manages this setting".to_owned(),
-                    _ => format!("the value stays {:?}", redact::text(&ours.value)),
+                    _ => format!("the value stays {:?}", redact::text(&owned_setting.value)),
                 };
-                let wanted = redact::setting(ours.name, wanted);
-                refused.push(format!(
-                    "postgres.parameters: {} = {wanted}: {kept}, because {}",
-                    ours.name, ours.why
+                let wanted = redact::setting(owned_setting.name, wanted);
+                rejected.push(format!(
+                    "postgres.parameters: {} = {wanted}: {outcome}, because {}",
+                    owned_setting.name, owned_setting.why
                 ));
             }
         }
-        Ok(refused)
+        Ok(rejected)
     }
 }
 
-struct Folder(std::path::PathBuf);
+struct ScratchDir(std::path::PathBuf);
 
-impl Folder {
-    fn make() -> Result<Folder, PgError> {
+impl ScratchDir {
+    fn create() -> Result<ScratchDir, PgError> {
         let path = std::env::temp_dir().join(format!("pgctl-check-{}", uuid::Uuid::new_v4()));
         os_account::managed::create_dir(&path, 0o700).map_err(PgError::file("create", &path))?;
-        Ok(Folder(path))
+        Ok(ScratchDir(path))
     }
 }
 
-impl Drop for Folder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // A failure only leaves a few temporary files behind.
         let _ = os_account::managed::remove_dir_all(&self.0);
     }
 }
 
-fn refused_parameters(
+fn rejected_parameters(
     config: &InstanceConfig,
     binaries: &Binaries,
     account: &Account,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Vec<String>, PgError> {
-    let file = folder.join("postgresql.conf");
+    let file = dir.join("postgresql.conf");
     let postgres = binaries.program("postgres");
-    let mut left = config.parameters.clone();
-    let mut refused = Vec::new();
+    let mut remaining = config.parameters.clone();
+    let mut rejected = Vec::new();
     // PostgreSQL reports invalid values only once all names are valid, so repeat without the rejected parameters.
     loop {
-        let lines: String = left
+        let lines: String = remaining
             .iter()
             .map(|(name, value)| format!("{name} = {}\n", quote_setting(value)))
             .collect();
         os_account::write(&file, lines).map_err(PgError::file("write", &file))?;
         let mut command = account.command(&postgres, |_| {});
-        command.arg("-D").arg(folder);
-        let before = left.len();
-        for complaint in complaints(&said_of(command)?) {
-            let setting = complaint.setting.unwrap_or_default();
-            let name = left
+        command.arg("-D").arg(dir);
+        let before = remaining.len();
+        for problem in parse_problems(&config_check_output(command)?) {
+            let setting = problem.setting.unwrap_or_default();
+            let name = remaining
                 .keys()
                 .find(|name| name.eq_ignore_ascii_case(&setting))
                 .cloned();
             if let Some(name) = name {
-                let value = left.remove(&name).unwrap_or_default();
-                let why = nearest_setting(account.command(&postgres, |_| {}), &setting, &complaint.why);
+                let value = remaining.remove(&name).unwrap_or_default();
+                let why = with_suggestion(account.command(&postgres, |_| {}), &setting, &problem.message);
                 let why = redact::setting_error(&name, &value, &why);
-                refused.push(format!("postgres.parameters: {name}: {why}"));
+                rejected.push(format!("postgres.parameters: {name}: {why}"));
             }
         }
-        if left.len() == before {
-            return Ok(refused);
+        if remaining.len() == before {
+            return Ok(rejected);
         }
     }
 }
 
 /// Finds invalid `pg_hba.conf` entries by querying `pg_hba_file_rules` in single-user mode, which needs no
 /// authentication.
-fn refused_rules(
+fn rejected_hba_entries(
     config: &InstanceConfig,
     binaries: &Binaries,
     account: &Account,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Vec<String>, PgError> {
-    let (data, rules) = (folder.join("data"), folder.join("rules"));
+    let (data, rules) = (dir.join("data"), dir.join("rules"));
     os_account::write(&rules, config.hba.join("\n") + "\n").map_err(PgError::file("write", &rules))?;
     let mut initdb = account.command(&binaries.program("initdb"), |_| {});
     initdb.args([
@@ -161,10 +161,10 @@ fn refused_rules(
     server.args(["--single", "-F", "-c", "lc_messages=C", "-c"]);
     server.arg(format!("hba_file={}", rules.display()));
     // A row with a type was accepted, and its error is only a warning.
-    let asked = "SELECT line_number || ' ' || error AS refused FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL\n";
-    let said = run(server.arg("-D").arg(&data).arg("template1"), asked)?;
+    let sql = "SELECT line_number || ' ' || error AS refused FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL\n";
+    let output = run(server.arg("-D").arg(&data).arg("template1"), sql)?;
     // 	 1: refused = "3 invalid connection type "hots""	(typeid = 25, ...)
-    let found = said.lines().filter_map(|line| {
+    let found = output.lines().filter_map(|line| {
         let (_, rest) = line.split_once("refused = \"")?;
         let (text, _) = rest.rsplit_once("\"\t(")?;
         let (number, why) = text.split_once(' ')?;

@@ -1,14 +1,14 @@
 //! Writes the agent's include file, `pgctl.conf`, and keeps it as the last line of `postgresql.conf` so that its
 //! settings take precedence.
 
-use crate::configuration::certificates::without_snakeoil;
+use crate::configuration::certificates::remove_snakeoil;
 use crate::configuration::conf_text::{parse_setting, parse_settings, quote_setting};
-use crate::configuration::limits::lowered;
+use crate::configuration::limits::lowered_limits;
 use crate::configuration::owned_settings::{
-    CLIENTS, Owned, RESPECTED, clients, log_defaults, needed_by_logical_slots, owned, passfile, same_value,
+    CLIENTS_PARAMETER, ManagedSetting, RESPECTED_PARAMETERS, clients_value, log_defaults, logical_slot_feedback, managed_settings, passfile, same_value,
 };
 use crate::replication::logical_slots::any_logical;
-use crate::{Instance, Overridden, PgError, ServerConf, configuration::hba, data_directory::durable_file};
+use crate::{Instance, OverriddenSetting, PgError, ServerConf, configuration::hba, data_directory::durable_file};
 use agent_core::redact;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -20,44 +20,44 @@ pub(crate) const CLIENTS_FILE: &str = "pgctl.clients.conf";
 const INCLUDE_LINE: &str =
     "include 'pgctl.conf' # must stay the last line: the agent's settings have the last word";
 /// Only the owner may access configuration files.
-const MODE: u32 = 0o600;
+const FILE_MODE: u32 = 0o600;
 
 impl Instance {
     /// Returns the operator's settings, from pgctl's configuration or `ALTER SYSTEM`, that the agent overrides. Empty
     /// until a configuration has been written.
     #[must_use]
-    pub fn overridden(&self) -> Vec<Overridden> {
+    pub fn overridden(&self) -> Vec<OverriddenSetting> {
         let Some(conf) = self.last_conf() else {
             return Vec::new();
         };
-        let altered = settings_in(&self.config().data_dir.join("postgresql.auto.conf"));
-        let said = self.said(&conf);
-        let operators = self.operators(&conf).parameters;
+        let auto_conf = settings_in(&self.config().data_dir.join("postgresql.auto.conf"));
+        let user_settings = self.settings(&conf);
+        let operator_settings = self.operator_settings(&conf).parameters;
         let mut all = Vec::new();
         // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
         // upstream.
-        let lent = |name: &str| name == "restore_command" && self.config().wal_commands.is_none();
-        for ours in self
+        let is_delegated = |name: &str| name == "restore_command" && self.config().wal_commands.is_none();
+        for managed in self
             .owned_settings(&conf)
             .into_iter()
-            .filter(|ours| !lent(ours.name) && !ours.yields_on_primary())
+            .filter(|managed| !is_delegated(managed.name) && !managed.yields_on_primary())
         {
             // A raised minimum is reported only if the setting comes from pgctl's configuration, not from the server's
             // existing files.
-            let wanted = said
-                .get(ours.name)
-                .filter(|_| operators.contains_key(ours.name) || !ours.is_a_floor());
-            let theirs = [altered.get(ours.name), wanted];
-            for user_value in theirs
+            let wanted = user_settings
+                .get(managed.name)
+                .filter(|_| operator_settings.contains_key(managed.name) || !managed.is_minimum());
+            let user_values = [auto_conf.get(managed.name), wanted];
+            for user_value in user_values
                 .into_iter()
                 .flatten()
-                .filter(|value| !same_value(&ours.value, value))
+                .filter(|value| !same_value(&managed.value, value))
             {
-                all.push(Overridden {
-                    name: ours.name.to_owned(),
+                all.push(OverriddenSetting {
+                    name: managed.name.to_owned(),
                     user_value: user_value.clone(),
-                    our_value: ours.value.clone(),
-                    why: ours.why,
+                    our_value: managed.value.clone(),
+                    why: managed.why,
                 });
             }
         }
@@ -66,59 +66,59 @@ impl Instance {
 
     /// Describes the operator's settings that have no effect, because the agent overrides them or PostgreSQL rejects
     /// them.
-    fn without_effect(&self) -> Vec<String> {
-        let overridden = self.overridden().into_iter().map(|one| {
+    fn ineffective_settings(&self) -> Vec<String> {
+        let overridden = self.overridden().into_iter().map(|setting| {
             format!(
                 "{} = {}: the value in effect is {}, because {}",
-                one.name,
-                redact::setting(&one.name, &one.user_value),
-                if one.our_value.is_empty() {
+                setting.name,
+                redact::setting(&setting.name, &setting.user_value),
+                if setting.our_value.is_empty() {
                     "empty"
                 } else {
-                    &one.our_value
+                    &setting.our_value
                 },
-                one.why
+                setting.why
             )
         });
         overridden
-            .chain(self.refused().told())
-            .chain(self.held_settings())
+            .chain(self.rejected().messages())
+            .chain(self.withheld_settings())
             .collect()
     }
 
     /// Durably writes every file that the server reads at a start or reload. Returns whether its settings changed.
     pub(crate) fn write_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
-        let changed = self.put_configuration(conf)?;
+        let changed = self.write_configuration_unsynced(conf)?;
         self.flush_configuration()?;
         Ok(changed)
     }
 
     /// Like [`Instance::write_configuration`], but does not fsync the files that change with every primary and are
     /// rewritten at each start. [`flush_configuration`](Instance::flush_configuration) does that.
-    pub(crate) fn put_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
+    pub(crate) fn write_configuration_unsynced(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let data_dir = &self.config().data_dir;
         crate::configuration::hba_repair::restore_ownership(data_dir);
         let password = self.passfile_content(conf);
-        durable_file::replace_at_once(&passfile(self.config()), &password, MODE)?;
-        self.take_configuration_over()?;
+        durable_file::replace_unsynced(&passfile(self.config()), &password, FILE_MODE)?;
+        self.import_external_configuration()?;
         // The cutover compares both configurations, so a failure here need not keep the server from running.
         let mut changed = self.import_configuration(conf).unwrap_or_else(|error| {
             tracing::warn!(%error, "could not copy the old server's configuration");
             true
         });
         changed |= self.write_certificates()?;
-        changed |= self.write_door(conf)?;
-        changed |= self.write_access_rules(conf)?;
+        changed |= self.write_admission_files(conf)?;
+        changed |= self.write_hba_files(conf)?;
         if !data_dir.join(INCLUDE_FILE).exists() {
             // The agent did not start this server. Remove `ALTER SYSTEM` values so that the agent's settings apply at
             // this reload.
             self.clean_auto_conf(conf)?;
         }
         let text = self.render(conf);
-        changed |= durable_file::replace_at_once(&data_dir.join(INCLUDE_FILE), &text, MODE)?;
+        changed |= durable_file::replace_unsynced(&data_dir.join(INCLUDE_FILE), &text, FILE_MODE)?;
         changed |= self.write_include_line()?;
         self.remember_conf(conf);
-        self.look_at_effects();
+        self.refresh_ineffective_settings();
         Ok(changed)
     }
 
@@ -126,7 +126,7 @@ impl Instance {
     pub(crate) fn write_include_line(&self) -> Result<bool, PgError> {
         let main = self.config().data_dir.join("postgresql.conf");
         let content = os_account::read(&main).map_err(PgError::file("read", &main))?;
-        durable_file::replace(&main, with_include_last(&content), MODE)
+        durable_file::replace(&main, with_include_last(&content), FILE_MODE)
     }
 
     pub(crate) fn flush_configuration(&self) -> Result<(), PgError> {
@@ -139,36 +139,36 @@ impl Instance {
     }
 
     /// Caches which of the operator's settings have no effect, for later observations.
-    pub(crate) fn look_at_effects(&self) {
+    pub(crate) fn refresh_ineffective_settings(&self) {
         let control = self.control_data().ok().flatten();
         self.memory().set_limits(control.map(|control| control.limits));
-        let said = self.last_conf().map(|conf| self.said(&conf)).unwrap_or_default();
+        let user_settings = self.last_conf().map(|conf| self.settings(&conf)).unwrap_or_default();
         let names = control.map(|control| {
-            lowered(&said, &control)
+            lowered_limits(&user_settings, &control)
                 .map(|(name, _)| name.to_owned())
                 .collect()
         });
         self.memory()
-            .set_without_effect(self.without_effect(), names.unwrap_or_default());
+            .set_without_effect(self.ineffective_settings(), names.unwrap_or_default());
     }
 
     /// Returns the operator's settings. In ascending precedence, they come from the server's own files, the
     /// cluster-wide settings and `node.toml`.
-    pub(crate) fn said(&self, conf: &ServerConf) -> BTreeMap<String, String> {
+    pub(crate) fn settings(&self, conf: &ServerConf) -> BTreeMap<String, String> {
         let data_dir = &self.config().data_dir;
-        let ours = [data_dir.join(INCLUDE_FILE), data_dir.join(CLIENTS_FILE)];
+        let agent_files = [data_dir.join(INCLUDE_FILE), data_dir.join(CLIENTS_FILE)];
         let lines = setting_lines(&data_dir.join("postgresql.conf")).into_iter();
-        let theirs =
-            lines.filter(|line| RESPECTED.contains(&line.name.as_str()) && !ours.contains(&line.file));
-        let mut said: BTreeMap<String, String> = theirs.map(|line| (line.name, line.value)).collect();
-        without_snakeoil(&mut said);
-        let operators = self.operators(conf).parameters.into_iter();
-        said.extend(operators.map(|(name, value)| (name.to_ascii_lowercase(), value)));
-        said
+        let user_lines =
+            lines.filter(|line| RESPECTED_PARAMETERS.contains(&line.name.as_str()) && !agent_files.contains(&line.file));
+        let mut settings: BTreeMap<String, String> = user_lines.map(|line| (line.name, line.value)).collect();
+        remove_snakeoil(&mut settings);
+        let configured = self.operator_settings(conf).parameters.into_iter();
+        settings.extend(configured.map(|(name, value)| (name.to_ascii_lowercase(), value)));
+        settings
     }
 
     /// Removes managed settings from `postgresql.auto.conf`, which is read last and would override them. Those in
-    /// [`RESPECTED`] move to `postgresql.conf`.
+    /// [`RESPECTED_PARAMETERS`] move to `postgresql.conf`.
     ///
     /// `ALTER SYSTEM` also rewrites that file, so call this only while no server runs, or before the server has first
     /// read the agent's settings.
@@ -177,19 +177,19 @@ impl Instance {
         let Ok(content) = os_account::read(&path) else {
             return Ok(());
         };
-        self.take_configuration_over()?;
-        let ours = self.owned_settings(conf);
-        let stays = |name: &str| {
+        self.import_external_configuration()?;
+        let managed = self.owned_settings(conf);
+        let keep = |name: &str| {
             // A restored copy may have a recovery target here, which it has already passed.
-            let is_ours = ours.iter().any(|owned| owned.name == name) || RESPECTED.contains(&name);
-            !name.starts_with("recovery_target") && !is_ours
+            let is_managed = managed.iter().any(|owned| owned.name == name) || RESPECTED_PARAMETERS.contains(&name);
+            !name.starts_with("recovery_target") && !is_managed
         };
-        let kept = with_lines(&content, |line| {
-            parse_setting(line).is_none_or(|(name, _)| stays(&name))
+        let kept = filter_lines(&content, |line| {
+            parse_setting(line).is_none_or(|(name, _)| keep(&name))
         });
         let moved = parse_settings(&String::from_utf8_lossy(&content)).into_iter();
         let moved: String = moved
-            .filter(|(name, _)| RESPECTED.contains(&name.as_str()))
+            .filter(|(name, _)| RESPECTED_PARAMETERS.contains(&name.as_str()))
             .map(|(name, value)| format!("{name} = {} # was set with ALTER SYSTEM\n", quote_setting(&value)))
             .collect();
         if !moved.is_empty() {
@@ -199,26 +199,26 @@ impl Instance {
                 text.push(b'\n');
             }
             text.extend_from_slice(moved.as_bytes());
-            durable_file::replace(&main, text, MODE)?;
+            durable_file::replace(&main, text, FILE_MODE)?;
         }
-        durable_file::replace(&path, &kept, MODE)?;
+        durable_file::replace(&path, &kept, FILE_MODE)?;
         Ok(())
     }
 
-    pub(crate) fn owned_settings(&self, conf: &ServerConf) -> Vec<Owned> {
+    pub(crate) fn owned_settings(&self, conf: &ServerConf) -> Vec<ManagedSetting> {
         let control = self.control_data().ok().flatten();
         let credentials = self.credentials();
-        let said = self.said(conf);
-        let mut owned = owned(
+        let user_settings = self.settings(conf);
+        let mut owned = managed_settings(
             self.config(),
-            &said,
+            &user_settings,
             conf,
             control.as_ref(),
             &credentials,
             self.major(),
         );
-        owned.extend(self.settings_of_the_certificate(&said));
-        let needed = needed_by_logical_slots();
+        owned.extend(self.certificate_settings(&user_settings));
+        let needed = logical_slot_feedback();
         if any_logical(&self.config().data_dir) && owned.iter().all(|owned| owned.name != needed.name) {
             owned.push(needed);
         }
@@ -226,7 +226,7 @@ impl Instance {
     }
 
     fn render(&self, conf: &ServerConf) -> String {
-        let parameters = &self.operators(conf).parameters;
+        let parameters = &self.operator_settings(conf).parameters;
         let main = settings_in(&self.config().data_dir.join("postgresql.conf"));
         let mut text = String::from(
             "# Written by pgctl-agent. Do not edit: changes are overwritten. Use pgctl config set \
@@ -237,15 +237,15 @@ impl Instance {
             "user settings",
             parameters
                 .iter()
-                .filter(|(name, value)| !self.refused().parameter(name, value))
+                .filter(|(name, value)| !self.rejected().has_parameter(name, value))
                 .map(|(name, value)| (name.as_str(), value)),
         );
         let defaults = log_defaults(self.config());
-        let silent = defaults
+        let unset_defaults = defaults
             .iter()
             .filter(|(name, _)| !parameters.contains_key(**name) && !main.contains_key(**name))
             .map(|(name, value)| (*name, value));
-        section(&mut text, "logging defaults", silent);
+        section(&mut text, "logging defaults", unset_defaults);
         if let Some(command) = self.standby_restore_command(conf) {
             let setting = std::iter::once(("restore_command", &command));
             section(&mut text, "timeline history comes from the upstream", setting);
@@ -253,12 +253,12 @@ impl Instance {
         if conf.upstream.is_some() && crate::wal::wal_backlog::has_unprotected_backlog(self.data_dir()) {
             text.push_str("\n# the agent archives this former primary's WAL\nwal_recycle = off\n");
         }
-        let ours = self.owned_settings(conf);
+        let managed = self.owned_settings(conf);
         section(
             &mut text,
             "settings managed by the agent",
-            ours.iter()
-                .filter(|owned| owned.name != CLIENTS)
+            managed.iter()
+                .filter(|owned| owned.name != CLIENTS_PARAMETER)
                 .map(|owned| (owned.name, &owned.value)),
         );
         text.push_str(&format!("include_if_exists '{CLIENTS_FILE}'\n"));
@@ -282,40 +282,40 @@ impl Instance {
 
     /// Writes the two small included files that decide whether clients are accepted. They are not fsynced, because they
     /// are rewritten at each start.
-    pub(crate) fn write_door(&self, conf: &ServerConf) -> Result<bool, PgError> {
+    pub(crate) fn write_admission_files(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let data_dir = &self.config().data_dir;
-        let setting = format!("{CLIENTS} = '{}'\n", clients(conf));
+        let setting = format!("{CLIENTS_PARAMETER} = '{}'\n", clients_value(conf));
         let mut changed = false;
         for (name, text) in [
-            (hba::REFUSED_FILE, hba::refused(conf.refuse_clients)),
+            (hba::REFUSED_FILE, hba::refused_databases(conf.refuse_clients)),
             (CLIENTS_FILE, &setting),
         ] {
-            changed |= durable_file::replace_at_once(&data_dir.join(name), text, MODE)?;
+            changed |= durable_file::replace_unsynced(&data_dir.join(name), text, FILE_MODE)?;
         }
         Ok(changed)
     }
 
-    pub(crate) fn write_access_rules(&self, conf: &ServerConf) -> Result<bool, PgError> {
+    pub(crate) fn write_hba_files(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let (data_dir, account) = (&self.config().data_dir, self.account());
         let rollout = self.config().rollout_role.as_deref();
         let superuser = &self.config().superuser;
-        let operators = self.operators(conf);
+        let operator_settings = self.operator_settings(conf);
         // Allow the preview role only on a standby, which is read-only whatever the role does.
         let old = self
             .old_server()
             .filter(|_| conf.refuse_clients && conf.upstream.is_some());
         let preview = old.and_then(|old| old.preview_role.as_deref());
-        let mut own = operators.hba;
-        own.retain(|line| !self.refused().rule(line));
+        let mut operator_entries = operator_settings.hba;
+        operator_entries.retain(|line| !self.rejected().has_hba_entry(line));
         let mut changed = false;
         for (name, block) in [
             (
                 "pg_hba.conf",
-                hba::rules(&self.credentials(), superuser, rollout, preview, &own),
+                hba::hba_entries(&self.credentials(), superuser, rollout, preview, &operator_entries),
             ),
             (
                 "pg_ident.conf",
-                hba::identities(&account.name, superuser, rollout, &operators.ident),
+                hba::ident_entries(&account.name, superuser, rollout, &operator_settings.ident),
             ),
         ] {
             let path = data_dir.join(name);
@@ -324,7 +324,7 @@ impl Instance {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
                 Err(error) => return Err(PgError::file("read", &path)(error)),
             };
-            changed |= durable_file::replace(&path, hba::with_block(&content, &block), MODE)?;
+            changed |= durable_file::replace(&path, hba::with_block(&content, &block), FILE_MODE)?;
         }
         Ok(changed)
     }
@@ -344,11 +344,11 @@ fn settings_in(path: &Path) -> BTreeMap<String, String> {
     parse_settings(&String::from_utf8_lossy(&content))
 }
 
-/// Returns the lines for which `stays` is true. Their bytes are preserved, because comments may be in any encoding.
-fn with_lines(content: &[u8], stays: impl Fn(&str) -> bool) -> Vec<u8> {
+/// Returns the lines for which `keep` is true. Their bytes are preserved, because comments may be in any encoding.
+fn filter_lines(content: &[u8], keep: impl Fn(&str) -> bool) -> Vec<u8> {
     let mut kept = Vec::with_capacity(content.len());
     for line in content.split_inclusive(|byte| *byte == b'\n') {
-        if stays(&String::from_utf8_lossy(line)) {
+        if keep(&String::from_utf8_lossy(line)) {
             kept.extend_from_slice(line);
         }
     }
@@ -360,10 +360,10 @@ fn with_lines(content: &[u8], stays: impl Fn(&str) -> bool) -> Vec<u8> {
 
 /// Returns `content` with the agent's include line at the end and nowhere else.
 pub(crate) fn with_include_last(content: &[u8]) -> Vec<u8> {
-    let ours = |line: &str| {
+    let is_agent_include = |line: &str| {
         parse_setting(line).is_some_and(|(name, value)| name == "include" && value == INCLUDE_FILE)
     };
-    let mut text = with_lines(content, |line| !ours(line));
+    let mut text = filter_lines(content, |line| !is_agent_include(line));
     text.extend_from_slice(INCLUDE_LINE.as_bytes());
     text.push(b'\n');
     text
@@ -385,15 +385,15 @@ pub(crate) struct SettingLine {
 pub(crate) fn setting_lines(main: &Path) -> Vec<SettingLine> {
     fn follow(file: &Path, depth: usize, lines: &mut Vec<SettingLine>) {
         let content = os_account::read(file).unwrap_or_default();
-        let folder = file.parent().unwrap_or(Path::new("/"));
+        let dir = file.parent().unwrap_or(Path::new("/"));
         for (at, line) in content.split(|byte| *byte == b'\n').enumerate() {
             let Some((name, value)) = parse_setting(&String::from_utf8_lossy(line)) else {
                 continue;
             };
             match name.as_str() {
-                "include" | "include_if_exists" if depth > 0 => follow(&folder.join(value), depth - 1, lines),
+                "include" | "include_if_exists" if depth > 0 => follow(&dir.join(value), depth - 1, lines),
                 "include_dir" if depth > 0 => {
-                    for path in included_files(&folder.join(value)) {
+                    for path in included_files(&dir.join(value)) {
                         follow(&path, depth - 1, lines);
                     }
                 }
@@ -412,8 +412,8 @@ pub(crate) fn setting_lines(main: &Path) -> Vec<SettingLine> {
     lines
 }
 
-fn included_files(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn included_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files: Vec<PathBuf> = entries
         .filter(|entry| {
             let name = entry.file_name();
@@ -431,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_include_line_is_the_last_and_the_only_one() {
+    fn include_line_is_last_and_unique() {
         let once = with_include_last(b"port = 1 # gr\xfc\xdfe\ninclude 'pgctl.conf'\nwork_mem = '4MB'");
         let expected = [
             b"port = 1 # gr\xfc\xdfe\nwork_mem = '4MB'\n",
@@ -443,10 +443,10 @@ mod tests {
     }
 
     #[test]
-    fn includes_are_followed_as_the_server_does() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let put = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).expect("writable");
-        std::fs::create_dir(folder.path().join("conf.d")).expect("a folder");
+    fn follows_includes_like_the_server() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("writable");
+        std::fs::create_dir(dir.path().join("conf.d")).expect("a folder");
         put(
             "main.conf",
             "a = 1\nInclude_Dir = 'conf.d'\n# b = 2\nb 3\ninclude 'last.conf'\ninclude_if_exists 'gone.conf'\n",
@@ -455,11 +455,11 @@ mod tests {
         put("conf.d/b.conf", "a = 3\n");
         put("conf.d/a.conf", "a = 2\n");
         put("conf.d/a.conf.bak", "a = 4\n");
-        let lines = setting_lines(&folder.path().join("main.conf"));
+        let lines = setting_lines(&dir.path().join("main.conf"));
         let read: Vec<String> = lines
             .iter()
             .map(|line| {
-                let file = line.file.strip_prefix(folder.path()).expect("below it").display();
+                let file = line.file.strip_prefix(dir.path()).expect("below it").display();
                 format!("{file}:{} {}={}", line.number, line.name, line.value)
             })
             .collect();

@@ -38,7 +38,7 @@ fn unquote(text: &str) -> String {
         match c {
             '\'' if rest.as_str().starts_with('\'') => value.extend(rest.next()),
             '\'' => break,
-            '\\' => value.extend(escaped(&mut rest)),
+            '\\' => value.extend(read_escape(&mut rest)),
             other => value.push(other),
         }
     }
@@ -46,7 +46,7 @@ fn unquote(text: &str) -> String {
 }
 
 /// Consumes the escape sequence after a backslash, and returns the character that it represents.
-fn escaped(rest: &mut std::str::Chars<'_>) -> Option<char> {
+fn read_escape(rest: &mut std::str::Chars<'_>) -> Option<char> {
     let digits = rest
         .as_str()
         .bytes()
@@ -115,7 +115,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn reads_settings_in_every_form_the_server_takes() {
+    fn parses_every_setting_syntax() {
         let content = "port = 5432\n Shared_Buffers 128MB # note\n#port = 1\n\nname = 'it''s \\'quoted\\''\nport=5433\n";
         let settings = parse_settings(content);
         assert_eq!(
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_quoted_reads_back() {
+    fn quoted_values_round_trip() {
         for value in ["", "plain", "it's", "back\\slash", "'", "a # b"] {
             let line = format!("x = {}", quote_setting(value));
             assert_eq!(parse_setting(&line), Some(("x".to_owned(), value.to_owned())));
@@ -173,7 +173,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_setting_is_read_back_and_makes_no_other(
+        fn any_setting_value_round_trips(
             values in proptest::collection::vec(value(), 0..5),
         ) {
             let lines = values.iter().enumerate().map(|(n, value)| format!("k{n} = {}\n", quote_setting(value)));
@@ -184,7 +184,7 @@ mod tests {
         }
 
         #[test]
-        fn every_connection_string_is_read_back(values in proptest::collection::vec(value(), 0..5)) {
+        fn any_connection_string_round_trips(values in proptest::collection::vec(value(), 0..5)) {
             let keys: Vec<String> = (0..values.len()).map(|n| format!("k{n}")).collect();
             let pairs: Vec<(&str, &str)> = keys
                 .iter()
@@ -205,7 +205,7 @@ mod tests {
         }
 
         #[test]
-        fn a_literal_ends_where_it_should(value in value()) {
+        fn sql_literal_quotes_any_value(value in value()) {
             let literal = sql_literal(&value);
             let escapes = literal.starts_with('E');
             let inner = literal.trim_start_matches('E').strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
@@ -225,7 +225,7 @@ mod tests {
         }
 
         #[test]
-        fn any_file_is_read_without_a_panic_and_names_are_names(
+        fn any_input_parses_without_panic(
             content in prop_oneof![
                 mangled::any_text(0..200),
                 mangled::text("port = 5432\n Shared_Buffers 128MB # note\nname = 'it''s \\'x\\''\n"),

@@ -4,19 +4,19 @@ use std::path::PathBuf;
 
 /// One configuration error that the server reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Complaint {
+pub struct ConfigProblem {
     /// The parameter concerned, as the server spells it.
     pub setting: Option<String>,
     /// The file and line, if the server reports them. It does not for an invalid value, which is on the last line that
     /// sets the parameter.
-    pub place: Option<(PathBuf, usize)>,
+    pub location: Option<(PathBuf, usize)>,
     /// The message, with its detail and hint.
-    pub why: String,
+    pub message: String,
 }
 
 /// Parses the output of `postgres`, which must have no log line prefix. The final summary line is ignored.
-pub fn complaints(output: &str) -> Vec<Complaint> {
-    let mut found: Vec<Complaint> = Vec::new();
+pub fn parse_problems(output: &str) -> Vec<ConfigProblem> {
+    let mut found: Vec<ConfigProblem> = Vec::new();
     for line in output.lines() {
         let Some((severity, text)) = line.split_once(": ") else {
             continue;
@@ -24,20 +24,20 @@ pub fn complaints(output: &str) -> Vec<Complaint> {
         let text = text.trim();
         match severity.trim() {
             "LOG" | "ERROR" if !text.starts_with("skipping missing configuration file") => {
-                found.push(of(text))
+                found.push(parse_message(text))
             }
             "DETAIL" | "HINT" => {
                 if let Some(last) = found.last_mut() {
-                    last.why.push_str("; ");
-                    last.why.push_str(text);
+                    last.message.push_str("; ");
+                    last.message.push_str(text);
                 }
             }
             // `line 3 of configuration file "/data/pg_hba.conf"`
             "CONTEXT" => {
-                if let Some(last) = found.last_mut().filter(|last| last.place.is_none()) {
-                    last.place = text.strip_prefix("line ").and_then(|rest| {
+                if let Some(last) = found.last_mut().filter(|last| last.location.is_none()) {
+                    last.location = text.strip_prefix("line ").and_then(|rest| {
                         let (number, rest) = rest.split_once(" of configuration file ")?;
-                        Some((quoted(rest)?.into(), number.parse().ok()?))
+                        Some((first_quoted(rest)?.into(), number.parse().ok()?))
                     });
                 }
             }
@@ -47,36 +47,36 @@ pub fn complaints(output: &str) -> Vec<Complaint> {
     found
 }
 
-fn of(text: &str) -> Complaint {
+fn parse_message(text: &str) -> ConfigProblem {
     let setting = text
         .find("parameter \"")
-        .and_then(|at| quoted(&text[at..]))
+        .and_then(|at| first_quoted(&text[at..]))
         .map(str::to_owned);
     // `unrecognized configuration parameter "x" in file "/data/postgresql.conf" line 3`, and syntax errors likewise.
-    let placed = text.split_once(" in file ").and_then(|(message, rest)| {
-        let file = quoted(rest)?;
+    let located = text.split_once(" in file ").and_then(|(message, rest)| {
+        let file = first_quoted(rest)?;
         let after = rest.split_once("\" line ")?.1;
         let digits = after.find(|c: char| !c.is_ascii_digit()).unwrap_or(after.len());
         let near = after[digits..].trim_start_matches(',').trim();
         let message = [message, near].join(" ").trim().to_owned();
         Some((message, (PathBuf::from(file), after[..digits].parse().ok()?)))
     });
-    match placed {
-        Some((why, place)) => Complaint {
+    match located {
+        Some((why, location)) => ConfigProblem {
             setting,
-            place: Some(place),
-            why,
+            location: Some(location),
+            message: why,
         },
-        None => Complaint {
+        None => ConfigProblem {
             setting,
-            place: None,
-            why: text.to_owned(),
+            location: None,
+            message: text.to_owned(),
         },
     }
 }
 
 /// Returns the text between the first two double quotes.
-fn quoted(text: &str) -> Option<&str> {
+fn first_quoted(text: &str) -> Option<&str> {
     text.split('"').nth(1)
 }
 
@@ -97,18 +97,18 @@ FATAL:  configuration file \"/d/postgresql.conf\" contains errors
 ";
 
     #[test]
-    fn each_complaint_has_its_place_its_setting_and_its_hint() {
-        let found = complaints(OUTPUT);
-        let places: Vec<Option<(&str, usize)>> = found
+    fn parses_location_setting_and_hint() {
+        let found = parse_problems(OUTPUT);
+        let locations: Vec<Option<(&str, usize)>> = found
             .iter()
-            .map(|one| {
-                one.place
+            .map(|problem| {
+                problem.location
                     .as_ref()
                     .map(|(file, line)| (file.to_str().expect("text"), *line))
             })
             .collect();
         assert_eq!(
-            places,
+            locations,
             [
                 Some(("/d/postgresql.conf", 1)),
                 Some(("/d/x.conf", 13)),
@@ -116,17 +116,17 @@ FATAL:  configuration file \"/d/postgresql.conf\" contains errors
                 Some(("/d/pg_hba.conf", 3)),
             ]
         );
-        let settings: Vec<Option<&str>> = found.iter().map(|one| one.setting.as_deref()).collect();
+        let settings: Vec<Option<&str>> = found.iter().map(|problem| problem.setting.as_deref()).collect();
         assert_eq!(settings, [Some("wrok_mem"), None, Some("work_mem"), None]);
-        assert_eq!(found[1].why, "syntax error near token \"extra\"");
-        assert!(found[2].why.ends_with("and \"TB\"."), "{}", found[2].why);
+        assert_eq!(found[1].message, "syntax error near token \"extra\"");
+        assert!(found[2].message.ends_with("and \"TB\"."), "{}", found[2].message);
     }
 
     proptest! {
         #[test]
         fn any_output_is_read_without_a_panic(output in mangled::text(OUTPUT)) {
-            for complaint in complaints(&output) {
-                prop_assert!(output.contains(complaint.setting.as_deref().unwrap_or_default()));
+            for problem in parse_problems(&output) {
+                prop_assert!(output.contains(problem.setting.as_deref().unwrap_or_default()));
             }
         }
     }

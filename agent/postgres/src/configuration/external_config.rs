@@ -5,22 +5,22 @@
 
 use crate::configuration::conf::{CLIENTS_FILE, INCLUDE_FILE, SettingLine, setting_lines};
 use crate::configuration::conf_text::quote_setting;
-use crate::major_upgrade::predecessor::{operator_files, write_operator_file};
+use crate::major_upgrade::inherit_config::{operator_files, write_operator_file};
 use crate::processes::proc_table::find_postmaster;
 use crate::{Instance, PgError, data_directory::durable_file};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-const FOLDER: &str = "/etc/postgresql";
+const DEBIAN_CONFIG_DIR: &str = "/etc/postgresql";
 /// Parameters that refer to the old location, and are not imported.
-const LEFT_OUT: [&str; 5] = [
+const LOCATION_PARAMETERS: [&str; 5] = [
     "data_directory",
     "hba_file",
     "ident_file",
     "config_file",
     "external_pid_file",
 ];
-const MODE: u32 = 0o600;
+const FILE_MODE: u32 = 0o600;
 
 impl Instance {
     /// Copies the external configuration into a data directory that has none. The original files are not changed.
@@ -28,46 +28,46 @@ impl Instance {
     /// # Errors
     ///
     /// Fails if no configuration refers to this data directory, or on an I/O error.
-    pub(crate) fn take_configuration_over(&self) -> Result<(), PgError> {
+    pub(crate) fn import_external_configuration(&self) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let main = data_dir.join("postgresql.conf");
         if main.exists() {
             return Ok(());
         }
-        let Some((place, settings)) = configuration_of(data_dir, Path::new(FOLDER)) else {
+        let Some((config_file, settings)) = find_configuration(data_dir, Path::new(DEBIAN_CONFIG_DIR)) else {
             return Err(PgError::Unusable {
                 path: data_dir.clone(),
                 why: format!(
-                    "postgresql.conf is missing, and no Debian configuration in {FOLDER}/VERSION/NAME \
+                    "postgresql.conf is missing, and no Debian configuration in {DEBIAN_CONFIG_DIR}/VERSION/NAME \
                      refers to this data directory; copy postgresql.conf, pg_hba.conf and pg_ident.conf \
                      into the data directory"
                 ),
             });
         };
         for (name, key) in [("pg_hba.conf", "hba_file"), ("pg_ident.conf", "ident_file")] {
-            let beside = place.with_file_name(name);
-            let old = settings.get(key).map_or(beside, PathBuf::from);
+            let sibling = config_file.with_file_name(name);
+            let old = settings.get(key).map_or(sibling, PathBuf::from);
             if !data_dir.join(name).exists() && old.exists() {
                 let content = os_account::read(&old).map_err(PgError::file("read", &old))?;
-                durable_file::replace(&data_dir.join(name), content, MODE)?;
+                durable_file::replace(&data_dir.join(name), content, FILE_MODE)?;
             }
         }
-        durable_file::replace(&main, taken_over(&place, &settings), MODE)?;
-        tracing::info!(from = %place.display(), "imported the server configuration");
+        durable_file::replace(&main, render_imported(&config_file, &settings), FILE_MODE)?;
+        tracing::info!(from = %config_file.display(), "imported the server configuration");
         Ok(())
     }
 
     /// Copies the operator's configuration to the data directory `new`. Settings that its server rejects are disabled
     /// when it starts.
-    pub(crate) fn hand_configuration_on(&self, new: &Path) -> Result<(), PgError> {
+    pub(crate) fn copy_configuration_to(&self, new: &Path) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let main = data_dir.join("postgresql.conf");
-        let text = taken_over(&main, &portable_settings(&main));
-        durable_file::replace(&new.join("postgresql.conf"), text, MODE)?;
+        let text = render_imported(&main, &portable_settings(&main));
+        durable_file::replace(&new.join("postgresql.conf"), text, FILE_MODE)?;
         for name in ["postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"] {
             let old = data_dir.join(name);
             let content = os_account::read(&old).map_err(PgError::file("read", &old))?;
-            durable_file::replace(&new.join(name), content, MODE)?;
+            durable_file::replace(&new.join(name), content, FILE_MODE)?;
         }
         for (name, content) in operator_files(data_dir)? {
             write_operator_file(data_dir, new, &name, &content)?;
@@ -77,13 +77,13 @@ impl Instance {
 
     /// Returns an explanation if the running server was started with an external configuration. Such a server reads
     /// nothing that the agent writes, so it cannot be managed.
-    pub(crate) fn served_by_another(&self) -> Option<String> {
-        let there = |name: &str| self.config().data_dir.join(name).exists();
+    pub(crate) fn foreign_server_reason(&self) -> Option<String> {
+        let exists = |name: &str| self.config().data_dir.join(name).exists();
         // Without `PG_VERSION`, the server is the agent's own and has lost its files.
-        if there("postgresql.conf") || !there("PG_VERSION") {
+        if exists("postgresql.conf") || !exists("PG_VERSION") {
             return None;
         }
-        let process = self.target().refresh_folder().and_then(find_postmaster)?;
+        let process = self.target().refresh_dir_id().and_then(find_postmaster)?;
         Some(format!(
             "a server that pgctl did not start is using the data directory (process {}: {}); stop it \
              and disable its start at boot, for example with \"systemctl disable --now postgresql\"; \
@@ -95,10 +95,10 @@ impl Instance {
 }
 
 /// Formats a `postgresql.conf` with the settings that were read from `from`.
-pub(crate) fn taken_over(from: &Path, settings: &BTreeMap<String, String>) -> String {
+pub(crate) fn render_imported(from: &Path, settings: &BTreeMap<String, String>) -> String {
     let kept = settings
         .iter()
-        .filter(|(name, _)| !LEFT_OUT.contains(&name.as_str()));
+        .filter(|(name, _)| !LOCATION_PARAMETERS.contains(&name.as_str()));
     let lines: String = kept
         .map(|(name, value)| format!("{name} = {}\n", quote_setting(value)))
         .collect();
@@ -137,14 +137,14 @@ pub(crate) fn portable_settings(main: &Path) -> BTreeMap<String, String> {
     settings
 }
 
-/// Finds the configuration under `folder` that refers to `data_dir`. Returns its path and settings.
-fn configuration_of(data_dir: &Path, folder: &Path) -> Option<(PathBuf, BTreeMap<String, String>)> {
-    let folders = |path: &Path| {
+/// Finds the configuration under `dir` that refers to `data_dir`. Returns its path and settings.
+fn find_configuration(data_dir: &Path, dir: &Path) -> Option<(PathBuf, BTreeMap<String, String>)> {
+    let subdirs = |path: &Path| {
         let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).collect::<Vec<PathBuf>>()
     };
     let wanted = data_dir.canonicalize().ok()?;
-    let clusters = folders(folder).into_iter().flat_map(|version| folders(&version));
+    let clusters = subdirs(dir).into_iter().flat_map(|version| subdirs(&version));
     clusters
         .map(|cluster| cluster.join("postgresql.conf"))
         .find_map(|main| {
@@ -159,9 +159,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_that_names_the_data_directory_is_found_with_its_includes() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = |name: &str| folder.path().join(name);
+    fn finds_configuration_and_follows_includes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| dir.path().join(name);
         for name in ["etc/13/main", "etc/15/main/conf.d", "data", "other"] {
             std::fs::create_dir_all(path(name)).expect("a folder");
         }
@@ -178,9 +178,9 @@ mod tests {
             ),
         );
         put("etc/15/main/conf.d/10.conf", "work_mem = 7MB\n".to_owned());
-        let (place, settings) = configuration_of(&path("data"), &path("etc")).expect("it is there");
-        assert_eq!(place, path("etc/15/main/postgresql.conf"));
+        let (config_file, settings) = find_configuration(&path("data"), &path("etc")).expect("it is there");
+        assert_eq!(config_file, path("etc/15/main/postgresql.conf"));
         assert_eq!(settings["work_mem"], "7MB");
-        assert_eq!(configuration_of(&path("etc"), &path("etc")), None);
+        assert_eq!(find_configuration(&path("etc"), &path("etc")), None);
     }
 }

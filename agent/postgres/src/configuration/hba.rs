@@ -3,12 +3,12 @@
 
 use crate::Credentials;
 use crate::configuration::conf_text::quote_name;
-use crate::configuration::owned_settings::SLOTS_ARE_READ_IN;
+use crate::configuration::owned_settings::SLOT_SYNC_DATABASE;
 use std::fmt::Write;
 
-const BEGIN: &str =
+const BLOCK_BEGIN: &str =
     "# >>> pgctl-agent: this block is rewritten by the agent; lines after it are the operator's";
-const END: &str = "# <<< pgctl-agent";
+const BLOCK_END: &str = "# <<< pgctl-agent";
 /// The superuser that `initdb` creates, and the default role that the agent connects as.
 pub const SUPERUSER: &str = "postgres";
 
@@ -22,7 +22,7 @@ pub const REFUSED_FILE: &str = "pgctl.refused";
 pub const PREVIEW_MARK: &str = "# pgctl upgrade preview";
 
 /// Returns the contents of [`REFUSED_FILE`].
-pub fn refused(all: bool) -> &'static str {
+pub fn refused_databases(all: bool) -> &'static str {
     // An empty file would make the entry invalid.
     if all {
         "all, replication\n"
@@ -38,7 +38,7 @@ pub fn refused(all: bool) -> &'static str {
 ///
 /// `superuser` is the agent's role on the Unix socket, `rollout` executes schema changes, and `preview` is exempt while
 /// clients are rejected.
-pub fn rules(
+pub fn hba_entries(
     credentials: &Credentials,
     superuser: &str,
     rollout: Option<&str>,
@@ -48,7 +48,7 @@ pub fn rules(
     let preview = preview.map_or_else(String::new, |role| {
         format!("host all {} all scram-sha-256 {PREVIEW_MARK}\n", quote_name(role))
     });
-    let agent = role(superuser);
+    let agent = format_role(superuser);
     let replication = quote_name(&credentials.replication_user);
     let rewind = quote_name(&credentials.rewind_user);
     // `pgctl audit` sees no comments, but this gap in the line numbers distinguishes the fallback from an operator's entry.
@@ -65,7 +65,7 @@ pub fn rules(
          host replication {replication} all scram-sha-256\n\
          host all {rewind} all scram-sha-256\n\
          host all {UPGRADE_ROLE} all scram-sha-256\n\
-         host {SLOTS_ARE_READ_IN} {replication} all scram-sha-256\n\
+         host {SLOT_SYNC_DATABASE} {replication} all scram-sha-256\n\
          {gap}{preview}\
          local @{REFUSED_FILE} all reject\n\
          host @{REFUSED_FILE} all all reject\n"
@@ -85,31 +85,31 @@ pub fn rules(
 
 /// Returns the agent's block for `pg_ident.conf`. It maps root and the OS users of the server and the agent to the
 /// superuser and the rollout role. The operator's entries follow.
-pub fn identities(server_user: &str, superuser: &str, rollout: Option<&str>, operator: &[String]) -> String {
-    let own = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
+pub fn ident_entries(server_user: &str, superuser: &str, rollout: Option<&str>, operator: &[String]) -> String {
+    let agent_lines = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
         .ok()
         .flatten();
     let mut users = vec!["root".to_owned(), server_user.to_owned()];
-    users.extend(own.map(|user| user.name));
+    users.extend(agent_lines.map(|user| user.name));
     users.sort();
     users.dedup();
-    let mut own = users.iter().fold(String::new(), |mut lines, user| {
+    let mut agent_lines = users.iter().fold(String::new(), |mut lines, user| {
         // Writing to a string cannot fail.
-        let _ = writeln!(lines, "pgctl {} {}", quote_name(user), role(superuser));
+        let _ = writeln!(lines, "pgctl {} {}", quote_name(user), format_role(superuser));
         if let Some(role) = rollout.filter(|role| *role != superuser) {
             let _ = writeln!(lines, "pgctl {} {}", quote_name(user), quote_name(role));
         }
         lines
     });
     for line in operator {
-        own.push_str(line);
-        own.push('\n');
+        agent_lines.push_str(line);
+        agent_lines.push('\n');
     }
-    own
+    agent_lines
 }
 
 /// Quotes a role name, unless it is the default superuser.
-fn role(name: &str) -> String {
+fn format_role(name: &str) -> String {
     if name == SUPERUSER {
         name.to_owned()
     } else {
@@ -120,7 +120,7 @@ fn role(name: &str) -> String {
 /// Returns `content` with `block` at its start, between the agent's markers. The bytes of the rest are preserved,
 /// because comments may be in any encoding.
 pub fn with_block(content: &[u8], block: &str) -> Vec<u8> {
-    let mut text = format!("{BEGIN}\n{block}{END}\n").into_bytes();
+    let mut text = format!("{BLOCK_BEGIN}\n{block}{BLOCK_END}\n").into_bytes();
     text.extend(without_block(content));
     if !text.ends_with(b"\n") {
         text.push(b'\n');
@@ -134,8 +134,8 @@ pub fn without_block(content: &[u8]) -> Vec<u8> {
     let mut inside = false;
     for line in content.split_inclusive(|byte| *byte == b'\n') {
         match line.trim_ascii_end() {
-            mark if mark == BEGIN.as_bytes() => inside = true,
-            mark if mark == END.as_bytes() => inside = false,
+            marker if marker == BLOCK_BEGIN.as_bytes() => inside = true,
+            marker if marker == BLOCK_END.as_bytes() => inside = false,
             _ if inside => {}
             _ => text.extend_from_slice(line),
         }
@@ -149,14 +149,14 @@ pub fn begins_with_block(content: &[u8]) -> bool {
     let mut first = lines
         .by_ref()
         .take_while(|line| line.is_empty() || line.starts_with(b"#"));
-    first.any(|line| line == BEGIN.as_bytes()) && lines.next().is_some_and(|line| !line.starts_with(b"#"))
+    first.any(|line| line == BLOCK_BEGIN.as_bytes()) && lines.next().is_some_and(|line| !line.starts_with(b"#"))
 }
 
 /// Returns the number of lines up to the end of the agent's block.
-pub fn lines_of_block(content: &[u8]) -> usize {
+pub fn block_line_count(content: &[u8]) -> usize {
     let mut lines = content.split(|byte| *byte == b'\n');
     lines
-        .position(|line| line == END.as_bytes())
+        .position(|line| line == BLOCK_END.as_bytes())
         .map_or(0, |at| at + 1)
 }
 
@@ -165,14 +165,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_operators_lines_stay_and_the_block_is_replaced() {
-        let own = b"# m\xefne\nhost all app 10.0.0.0/8 md5\n";
-        let first = with_block(own, "one\n");
+    fn replaces_block_and_keeps_operator_lines() {
+        let operator_lines = b"# m\xefne\nhost all app 10.0.0.0/8 md5\n";
+        let first = with_block(operator_lines, "one\n");
         let second = with_block(&first, "two\n");
-        let block = format!("{BEGIN}\ntwo\n{END}\n");
-        assert_eq!(second, [block.as_bytes(), own].concat());
-        assert_eq!(lines_of_block(&second), 3);
-        assert_eq!(lines_of_block(own), 0);
+        let block = format!("{BLOCK_BEGIN}\ntwo\n{BLOCK_END}\n");
+        assert_eq!(second, [block.as_bytes(), operator_lines].concat());
+        assert_eq!(block_line_count(&second), 3);
+        assert_eq!(block_line_count(operator_lines), 0);
         assert_eq!(
             with_block(&second, "two\n"),
             second,
@@ -181,23 +181,23 @@ mod tests {
     }
 
     #[test]
-    fn the_agents_way_in_comes_before_the_operators_rules() {
+    fn agent_entries_precede_operator_entries() {
         let credentials = Credentials {
             replication_user: "all".to_owned(),
             replication_password: "x".into(),
             rewind_user: "rewind".to_owned(),
             rewind_password: "y".into(),
-            outside: std::collections::BTreeMap::new(),
+            source_tls_options: std::collections::BTreeMap::new(),
         };
         // `pgctl audit` relies on these positions.
-        let fallback = rules(&credentials, SUPERUSER, None, None, &[]);
+        let fallback = hba_entries(&credentials, SUPERUSER, None, None, &[]);
         let from_upgrade: Vec<&str> = fallback
             .lines()
             .skip_while(|line| !line.contains(UPGRADE_ROLE))
             .collect();
         assert!(from_upgrade[2].starts_with('#'), "{fallback}");
         assert_eq!(from_upgrade[5], "host all all all scram-sha-256");
-        let rules = rules(
+        let rules = hba_entries(
             &credentials,
             SUPERUSER,
             Some("own\"er"),
@@ -205,10 +205,10 @@ mod tests {
             &["local all all reject".to_owned()],
         );
         assert!(!rules.contains('#'), "{rules}");
-        let own = rules.find("local all \"own\"\"er\" peer map=pgctl\n");
-        assert!(own < rules.find("local all all reject"), "{rules}");
-        assert!(own.is_some(), "{rules}");
-        let lines = identities("postgres", "all", Some("owner"), &["staff ann ann".to_owned()]);
+        let rollout_entry = rules.find("local all \"own\"\"er\" peer map=pgctl\n");
+        assert!(rollout_entry < rules.find("local all all reject"), "{rules}");
+        assert!(rollout_entry.is_some(), "{rules}");
+        let lines = ident_entries("postgres", "all", Some("owner"), &["staff ann ann".to_owned()]);
         assert!(lines.ends_with("\nstaff ann ann\n"), "{lines}");
         assert!(lines.contains("pgctl \"postgres\" \"owner\"\n"), "{lines}");
         assert!(lines.contains("pgctl \"postgres\" \"all\"\n"), "{lines}");

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// A file that changed more recently may still be half written.
-const SETTLED: Duration = Duration::from_secs(1);
+const MIN_FILE_AGE: Duration = Duration::from_secs(1);
 
 /// Replaces each standard configuration file that the server's account cannot read with a copy that it owns.
 /// A failure is left for the file's next reader to report.
@@ -37,13 +37,13 @@ impl Instance {
         self.process().pid()?;
         let data_dir = self.data_dir().to_owned();
         let check = move || {
-            let lacks = |name: &&str| {
+            let lacks_agent_lines = |name: &&str| {
                 let path = data_dir.join(name);
                 let age = path
                     .metadata()
                     .and_then(|file| file.modified())
                     .map(|at| at.elapsed());
-                let settled = !matches!(age, Ok(Ok(age)) if age < SETTLED);
+                let settled = !matches!(age, Ok(Ok(age)) if age < MIN_FILE_AGE);
                 settled
                     && os_account::managed::read(&path).is_ok_and(|content| match *name {
                         "postgresql.conf" => !String::from_utf8_lossy(&content).contains(INCLUDE_FILE),
@@ -53,7 +53,7 @@ impl Instance {
             let managed = data_dir.join(INCLUDE_FILE).exists();
             ["pg_hba.conf", "pg_ident.conf", "postgresql.conf"]
                 .into_iter()
-                .find(lacks)
+                .find(lacks_agent_lines)
                 .filter(|_| managed)
         };
         tokio::task::spawn_blocking(check).await.ok().flatten()
@@ -64,14 +64,14 @@ impl Instance {
     /// # Errors
     /// If the files cannot be written, or no server runs.
     pub async fn restore_agent_lines(&self, conf: ServerConf) -> Result<(), PgError> {
-        self.off_thread(move |instance| {
+        self.run_blocking(move |instance| {
             restore_ownership(instance.data_dir());
             // A reload without the include line would drop the synchronous set.
             instance.write_include_line()?;
-            instance.write_access_rules(&conf)
+            instance.write_hba_files(&conf)
         })
         .await?;
         self.set_confirmed(None);
-        self.have_it_read()
+        self.signal_reload()
     }
 }

@@ -11,66 +11,66 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 /// The number of WAL senders that a cluster of nine nodes needs, with backups and a spare.
-pub(crate) const SENDERS_MIN: u32 = 16;
+pub(crate) const MIN_WAL_SENDERS: u32 = 16;
 
 /// One such parameter, with PostgreSQL's default and an accessor for its value in the control file.
 pub(crate) struct Limit {
     pub name: &'static str,
     default: u32,
-    had: fn(&ControlData) -> u32,
+    recorded: fn(&ControlData) -> u32,
 }
 
 const LIMITS: [Limit; 5] = [
     Limit {
         name: "max_connections",
         default: 100,
-        had: |control| control.limits.max_connections,
+        recorded: |control| control.limits.max_connections,
     },
     Limit {
         name: "max_worker_processes",
         default: 8,
-        had: |control| control.limits.max_worker_processes,
+        recorded: |control| control.limits.max_worker_processes,
     },
     Limit {
         name: "max_prepared_transactions",
         default: 0,
-        had: |control| control.limits.max_prepared_transactions,
+        recorded: |control| control.limits.max_prepared_transactions,
     },
     Limit {
         name: "max_locks_per_transaction",
         default: 64,
-        had: |control| control.limits.max_locks_per_transaction,
+        recorded: |control| control.limits.max_locks_per_transaction,
     },
     Limit {
         name: "max_wal_senders",
         default: 10,
-        had: |control| control.limits.max_wal_senders,
+        recorded: |control| control.limits.max_wal_senders,
     },
 ];
 
 impl Limit {
     /// Returns the operator's value or the default, raised to the agent's minimum.
-    fn wanted(&self, said: &BTreeMap<String, String>) -> u32 {
-        let value = said.get(self.name).and_then(|value| value.trim().parse().ok());
-        let least = if self.name == "max_wal_senders" {
-            SENDERS_MIN
+    fn wanted(&self, user_settings: &BTreeMap<String, String>) -> u32 {
+        let value = user_settings.get(self.name).and_then(|value| value.trim().parse().ok());
+        let minimum = if self.name == "max_wal_senders" {
+            MIN_WAL_SENDERS
         } else {
             0
         };
-        value.unwrap_or(self.default).max(least)
+        value.unwrap_or(self.default).max(minimum)
     }
 }
 
 /// Returns each parameter that the operator wants lower than in the control file, with the control file's value.
-pub(crate) fn lowered<'a>(
-    said: &'a BTreeMap<String, String>,
+pub(crate) fn lowered_limits<'a>(
+    user_settings: &'a BTreeMap<String, String>,
     control: &'a ControlData,
 ) -> impl Iterator<Item = (&'static str, u32)> + 'a {
     LIMITS
         .iter()
-        .map(|limit| (limit, (limit.had)(control)))
-        .filter(|(limit, had)| limit.wanted(said) < *had)
-        .map(|(limit, had)| (limit.name, had))
+        .map(|limit| (limit, (limit.recorded)(control)))
+        .filter(|(limit, recorded)| limit.wanted(user_settings) < *recorded)
+        .map(|(limit, recorded)| (limit.name, recorded))
 }
 
 impl Instance {
@@ -78,29 +78,29 @@ impl Instance {
     pub(crate) async fn record_limits(
         &self,
         data_dir: &Path,
-        said: &BTreeMap<String, String>,
+        user_settings: &BTreeMap<String, String>,
     ) -> Result<(), PgError> {
         let program = Program::new("postgres").arg("--single").arg("-D").arg(data_dir);
         let program = LIMITS.iter().fold(program, |program, limit| {
             program
                 .arg("-c")
-                .arg(format!("{}={}", limit.name, limit.wanted(said)))
+                .arg(format!("{}={}", limit.name, limit.wanted(user_settings)))
         });
         self.run(program.arg("template1"), |_| false).await.map(drop)
     }
 
     /// Applies lowered limits, if the data directory is that of a cleanly shut down primary.
     pub(crate) async fn lower_limits(&self, conf: &ServerConf) -> Result<(), PgError> {
-        let said = self.said(conf);
+        let user_settings = self.settings(conf);
         let Some(control) = self.control_data()? else {
             return Ok(());
         };
-        let names: Vec<&str> = lowered(&said, &control).map(|(name, _)| name).collect();
+        let names: Vec<&str> = lowered_limits(&user_settings, &control).map(|(name, _)| name).collect();
         if control.file.state != ControlState::ShutDown || names.is_empty() {
             return Ok(());
         }
         let data_dir = self.config().data_dir.clone();
-        self.record_limits(&data_dir, &said).await?;
+        self.record_limits(&data_dir, &user_settings).await?;
         tracing::info!(
             settings = names.join(", "),
             "lowered settings on the primary; standbys apply them at their next restart"
@@ -114,14 +114,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wish_below_the_least_is_not_one() {
+    fn wal_senders_never_fall_below_the_minimum() {
         let senders = LIMITS
             .iter()
             .find(|limit| limit.name == "max_wal_senders")
             .expect("listed");
-        let said = |value: &str| BTreeMap::from([("max_wal_senders".to_owned(), value.to_owned())]);
-        assert_eq!(senders.wanted(&said("3")), SENDERS_MIN);
-        assert_eq!(senders.wanted(&said("40")), 40);
-        assert_eq!(senders.wanted(&BTreeMap::new()), SENDERS_MIN);
+        let user_settings = |value: &str| BTreeMap::from([("max_wal_senders".to_owned(), value.to_owned())]);
+        assert_eq!(senders.wanted(&user_settings("3")), MIN_WAL_SENDERS);
+        assert_eq!(senders.wanted(&user_settings("40")), 40);
+        assert_eq!(senders.wanted(&BTreeMap::new()), MIN_WAL_SENDERS);
     }
 }

@@ -14,6 +14,6 @@ pub(crate) mod member_timeout;
 pub(crate) mod node_files;
 pub(crate) mod owned_settings;
 pub(crate) mod pending_restart;
-pub(crate) mod refused;
+pub(crate) mod rejected_settings;
 pub(crate) mod reload;
 pub(crate) mod user_settings;

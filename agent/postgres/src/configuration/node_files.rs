@@ -14,9 +14,9 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
-const SAVED: &str = "node-files.json";
+const SAVED_FILE: &str = "node-files.json";
 /// The agent writes files with this prefix at every start.
-const GENERATED: &str = "pgctl.";
+const GENERATED_PREFIX: &str = "pgctl.";
 const STANDARD_FILES: [(&str, Syntax); 8] = [
     ("postgresql.conf", Syntax::Settings),
     ("postgresql.auto.conf", Syntax::Settings),
@@ -122,7 +122,7 @@ impl Collector<'_> {
         if !self.visited.insert(actual.clone()) {
             return Ok(());
         }
-        let name = name.filter(|name| !name.to_string_lossy().starts_with(GENERATED));
+        let name = name.filter(|name| !name.to_string_lossy().starts_with(GENERATED_PREFIX));
         if !actual.is_file() {
             if let Some(name) = name.filter(|_| optional && !actual.exists()) {
                 self.files.entries.insert(name, Entry::Absent);
@@ -317,7 +317,7 @@ impl Instance {
         if self.half_rewound() || !root.exists() {
             return Ok(());
         }
-        let path = self.config().state_dir.join(SAVED);
+        let path = self.config().state_dir.join(SAVED_FILE);
         crate::configuration::hba_repair::restore_ownership(root);
         let files = os_account::scope(|| Ok(NodeFiles::collect(self.data_dir(), root)))
             .map_err(PgError::file("read", root))??;
@@ -332,7 +332,7 @@ impl Instance {
 
     /// Writes the saved files, if any, into a directory that cannot be started yet.
     pub(crate) fn restore_node_files(&self, root: &Path) -> Result<(), PgError> {
-        let path = self.config().state_dir.join(SAVED);
+        let path = self.config().state_dir.join(SAVED_FILE);
         let read = || -> io::Result<NodeFiles> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
         match read() {
             Ok(files) => {
@@ -348,7 +348,7 @@ impl Instance {
         if self.half_rewound() {
             return Ok(());
         }
-        durable_file::remove_private(&self.config().state_dir.join(SAVED))
+        durable_file::remove_private(&self.config().state_dir.join(SAVED_FILE))
     }
 }
 

@@ -3,7 +3,7 @@
 
 use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
-use crate::configuration::limits::{SENDERS_MIN, lowered};
+use crate::configuration::limits::{MIN_WAL_SENDERS, lowered_limits};
 use crate::configuration::member_timeout::{self, MEMBER_TIMEOUT};
 use crate::data_directory::control_file::ControlData;
 use crate::{Credentials, InstanceConfig, ServerConf};
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 /// A setting that the agent manages, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Owned {
+pub struct ManagedSetting {
     pub name: &'static str,
     pub value: String,
     pub why: &'static str,
@@ -20,7 +20,7 @@ pub struct Owned {
 
 /// Parameters whose user value the agent takes into account wherever it is set, including the files of an adopted
 /// server.
-pub const RESPECTED: [&str; 21] = [
+pub const RESPECTED_PARAMETERS: [&str; 21] = [
     "archive_timeout",
     "max_connections",
     "max_locks_per_transaction",
@@ -46,13 +46,13 @@ pub const RESPECTED: [&str; 21] = [
 /// The minimum WAL to keep, so that a rewind finds the last common checkpoint.
 const WAL_KEEP_MIB: u64 = 256;
 /// The first major version in which `restore_command` can be changed by a reload.
-pub const RELOADS_RESTORE_COMMAND: u32 = 14;
+pub const RESTORE_COMMAND_RELOAD_VERSION: u32 = 14;
 /// The first major version whose standbys can synchronize logical slots (`sync_replication_slots`).
-pub const KEEPS_LOGICAL_SLOTS: u32 = 17;
+pub const SLOT_SYNC_VERSION: u32 = 17;
 /// The database that slot synchronization connects to.
-pub const SLOTS_ARE_READ_IN: &str = "postgres";
+pub const SLOT_SYNC_DATABASE: &str = "postgres";
 
-impl Owned {
+impl ManagedSetting {
     /// Returns whether the operator's value applies on the primary, where subscriptions use it.
     pub fn yields_on_primary(&self) -> bool {
         matches!(self.name, "wal_receiver_timeout" | "wal_retrieve_retry_interval")
@@ -60,28 +60,28 @@ impl Owned {
 
     /// Returns whether the agent only raises this setting to a minimum, which also satisfies the operator's lower
     /// value.
-    pub fn is_a_floor(&self) -> bool {
-        self.why == ROOM || self.name == "wal_keep_size"
+    pub fn is_minimum(&self) -> bool {
+        self.why == REASON_CAPACITY || self.name == "wal_keep_size"
     }
 }
 
 /// A placeholder parameter with no effect. A session that sees its new value proves that the `pg_hba.conf` entries
 /// written with it are loaded.
-pub const CLIENTS: &str = "pgctl.clients";
+pub const CLIENTS_PARAMETER: &str = "pgctl.clients";
 /// A placeholder parameter with no effect. Another cluster reads it to learn whether this one can promote a node
 /// automatically.
-pub const STANDBY_CLUSTER: &str = "pgctl.standby_cluster";
+pub const STANDBY_CLUSTER_PARAMETER: &str = "pgctl.standby_cluster";
 
-const IDENTITY: &str = "the agents use it to locate the server";
-const ROOM: &str = "standbys, backups and pg_rewind need enough connections and slots";
-const PRIMARY_HAD: &str = "a standby cannot start with a lower value than the primary's; \"pgctl restart --pending\" lowers \
+const REASON_IDENTITY: &str = "the agents use it to locate the server";
+const REASON_CAPACITY: &str = "standbys, backups and pg_rewind need enough connections and slots";
+const REASON_PRIMARY_LIMIT: &str = "a standby cannot start with a lower value than the primary's; \"pgctl restart --pending\" lowers \
      it on the primary first";
-const ARCHIVE: &str = "the agent archives WAL to the configured repositories";
-const FOLLOWS_NOBODY: &str = "a server without an upstream must not restore WAL from the archive";
-const FAST_LOSS: &str = "a lost connection must be noticed within seconds";
+const REASON_ARCHIVE: &str = "the agent archives WAL to the configured repositories";
+const REASON_NO_UPSTREAM: &str = "a server without an upstream must not restore WAL from the archive";
+const REASON_TIMEOUT: &str = "a lost connection must be noticed within seconds";
 
-/// The value of [`CLIENTS`].
-pub fn clients(conf: &ServerConf) -> &'static str {
+/// The value of [`CLIENTS_PARAMETER`].
+pub fn clients_value(conf: &ServerConf) -> &'static str {
     if conf.refuse_clients {
         "refused"
     } else {
@@ -89,51 +89,51 @@ pub fn clients(conf: &ServerConf) -> &'static str {
     }
 }
 
-/// Returns every managed setting with its value, in file order. Some values depend on the operator's settings, `said`.
-pub fn owned(
+/// Returns every managed setting with its value, in file order. Some values depend on the operator's settings, `user_settings`.
+pub fn managed_settings(
     config: &InstanceConfig,
-    said: &BTreeMap<String, String>,
+    user_settings: &BTreeMap<String, String>,
     conf: &ServerConf,
     control: Option<&ControlData>,
     credentials: &Credentials,
     major: u32,
-) -> Vec<Owned> {
+) -> Vec<ManagedSetting> {
     let mut all = Vec::new();
-    let mut own = |name, value: String, why| all.push(Owned { name, value, why });
-    let user = |name: &str| said.get(name).map(|value| value.trim().to_ascii_lowercase());
+    let mut manage = |name, value: String, why| all.push(ManagedSetting { name, value, why });
+    let user = |name: &str| user_settings.get(name).map(|value| value.trim().to_ascii_lowercase());
     let text = |value: &str| value.to_owned();
     let in_data = |name: &str| config.data_dir.join(name).display().to_string();
 
-    own("listen_addresses", config.listen_addresses.clone(), IDENTITY);
-    own("port", config.port.to_string(), IDENTITY);
-    own(
+    manage("listen_addresses", config.listen_addresses.clone(), REASON_IDENTITY);
+    manage("port", config.port.to_string(), REASON_IDENTITY);
+    manage(
         "unix_socket_directories",
         config.socket_dir.display().to_string(),
-        IDENTITY,
+        REASON_IDENTITY,
     );
-    own("cluster_name", config.cluster_name.clone(), IDENTITY);
-    own(
+    manage("cluster_name", config.cluster_name.clone(), REASON_IDENTITY);
+    manage(
         "hba_file",
         in_data("pg_hba.conf"),
         "the agent manages entries in that file",
     );
-    own(
+    manage(
         "ident_file",
         in_data("pg_ident.conf"),
         "the agent manages entries in that file",
     );
-    own(
-        CLIENTS,
-        text(clients(conf)),
+    manage(
+        CLIENTS_PARAMETER,
+        text(clients_value(conf)),
         "the agent uses it to track which pg_hba.conf entries are in effect",
     );
-    own(
-        STANDBY_CLUSTER,
+    manage(
+        STANDBY_CLUSTER_PARAMETER,
         on_off(conf.standby_cluster),
         "another site checks it before promotion",
     );
     if user("password_encryption").is_none() {
-        own(
+        manage(
             "password_encryption",
             text("scram-sha-256"),
             "the default pg_hba.conf entry requires SCRAM",
@@ -145,12 +145,12 @@ pub fn owned(
     } else {
         "replica"
     };
-    own(
+    manage(
         "wal_level",
         text(wal_level),
         "replication requires at least this level",
     );
-    own(
+    manage(
         "hot_standby",
         text("on"),
         "the agent queries the standby's WAL position",
@@ -160,23 +160,23 @@ pub fn owned(
     } else {
         "on"
     };
-    own(
+    manage(
         "synchronous_commit",
         text(commit),
         "a commit acknowledged at a lower level can be lost in a failover",
     );
-    own(
+    manage(
         "full_page_writes",
         text("on"),
         "pg_rewind and backups from a standby require it",
     );
-    own(
+    manage(
         "fsync",
         text("on"),
         "a standby could otherwise lose acknowledged WAL in a power failure",
     );
     if control.is_some_and(|control| !control.file.checksums) {
-        own(
+        manage(
             "wal_log_hints",
             text("on"),
             "pg_rewind requires it when data checksums are disabled",
@@ -184,32 +184,32 @@ pub fn owned(
     }
     let senders = control
         .map_or(0, |control| control.limits.max_wal_senders)
-        .max(SENDERS_MIN);
-    own(
+        .max(MIN_WAL_SENDERS);
+    manage(
         "max_wal_senders",
         at_least(user("max_wal_senders"), senders),
-        ROOM,
+        REASON_CAPACITY,
     );
-    own(
+    manage(
         "max_replication_slots",
-        at_least(user("max_replication_slots"), SENDERS_MIN),
-        ROOM,
+        at_least(user("max_replication_slots"), MIN_WAL_SENDERS),
+        REASON_CAPACITY,
     );
-    own(
+    manage(
         "superuser_reserved_connections",
         at_least(user("superuser_reserved_connections"), 5),
-        ROOM,
+        REASON_CAPACITY,
     );
     if major >= 16 {
-        own(
+        manage(
             "reserved_connections",
             at_least(user("reserved_connections"), 3),
-            ROOM,
+            REASON_CAPACITY,
         );
     }
     if let Some(control) = control {
-        for (name, had) in lowered(said, control).filter(|(name, _)| *name != "max_wal_senders") {
-            own(name, had.to_string(), PRIMARY_HAD);
+        for (name, recorded) in lowered_limits(user_settings, control).filter(|(name, _)| *name != "max_wal_senders") {
+            manage(name, recorded.to_string(), REASON_PRIMARY_LIMIT);
         }
     }
 
@@ -217,13 +217,13 @@ pub fn owned(
         .and_then(|size| size_in_mib(&size))
         .unwrap_or(0)
         .max(WAL_KEEP_MIB);
-    own(
+    manage(
         "wal_keep_size",
         format!("{keep}MB"),
         "pg_rewind needs the WAL back to the last common checkpoint",
     );
     let budget = conf.slot_budget_bytes.div_ceil(1 << 20);
-    own(
+    manage(
         "max_slot_wal_keep_size",
         format!("{budget}MB"),
         "a slot must not fill the disk; set slot_budget_bytes instead",
@@ -233,7 +233,7 @@ pub fn owned(
         Some(None) => {
             // Owning the setting makes `config set` reject the value, and `explain` report it.
             let seconds = member_timeout::DEFAULT_SECONDS;
-            own(
+            manage(
                 MEMBER_TIMEOUT,
                 format!("{seconds}s"),
                 member_timeout::VALID_VALUES,
@@ -244,45 +244,45 @@ pub fn owned(
     };
     // Logical apply workers read the next two settings as well, but they never run on a standby.
     if conf.upstream.is_some() {
-        own("wal_receiver_timeout", format!("{timeout_s}s"), FAST_LOSS);
+        manage("wal_receiver_timeout", format!("{timeout_s}s"), REASON_TIMEOUT);
     }
     if conf.upstream.is_some() || user("wal_retrieve_retry_interval").is_none() {
-        own(
+        manage(
             "wal_retrieve_retry_interval",
             text("100ms"),
             "the default would delay one failover in four by 5 s",
         );
     }
     if major >= 14 {
-        own(
+        manage(
             "recovery_init_sync_method",
             text("syncfs"),
             "a restart must not open every file of the database",
         );
     }
     if conf.apply_delay_ms > 0 {
-        own(
+        manage(
             "recovery_min_apply_delay",
             format!("{}ms", conf.apply_delay_ms),
             "the member tag \"delay\" sets it",
         );
     }
-    own(
+    manage(
         "recovery_target_timeline",
         text("latest"),
         "standbys follow the new primary",
     );
-    own(
+    manage(
         "restart_after_crash",
         on_off(conf.restart_after_crash),
         "the cluster chooses the primary after a crash",
     );
     if user("sync_replication_slots").is_some_and(|value| same_value("on", &value)) {
-        let Owned { name, value, why } = needed_by_logical_slots();
-        own(name, value, why);
+        let ManagedSetting { name, value, why } = logical_slot_feedback();
+        manage(name, value, why);
     }
     if major >= 17 {
-        own(
+        manage(
             "allow_alter_system",
             text("off"),
             "ALTER SYSTEM would change what the agents rely on",
@@ -290,26 +290,26 @@ pub fn owned(
     }
 
     if let Some(commands) = &config.wal_commands {
-        own(
+        manage(
             "archive_mode",
             text("always"),
             "a standby archives the WAL that a failed primary had not archived yet",
         );
-        own("archive_command", commands.push.clone(), ARCHIVE);
+        manage("archive_command", commands.push.clone(), REASON_ARCHIVE);
         if major >= 15 {
-            own("archive_library", String::new(), ARCHIVE);
+            manage("archive_library", String::new(), REASON_ARCHIVE);
         }
         if user("archive_timeout").is_none() {
-            own(
+            manage(
                 "archive_timeout",
                 text("60s"),
                 "committed transactions must be archived within a bounded time",
             );
         }
-        if major >= RELOADS_RESTORE_COMMAND {
+        if major >= RESTORE_COMMAND_RELOAD_VERSION {
             // A server without an upstream must read only its local WAL. It is being compared, has pledged or is about
             // to be promoted, and the archive must neither advance nor delay it.
-            own(
+            manage(
                 "restore_command",
                 match (&conf.recovery, &conf.upstream) {
                     (Some(_), _) => commands.recover.clone(),
@@ -320,28 +320,28 @@ pub fn owned(
                  upstream must not",
             );
         }
-    } else if major >= RELOADS_RESTORE_COMMAND && conf.upstream.is_none() && conf.recovery.is_none() {
+    } else if major >= RESTORE_COMMAND_RELOAD_VERSION && conf.upstream.is_none() && conf.recovery.is_none() {
         // The operator's command is only for standbys with an upstream. A promotion must not wait for a hung archive.
-        own("restore_command", String::new(), FOLLOWS_NOBODY);
+        manage("restore_command", String::new(), REASON_NO_UPSTREAM);
     }
 
-    own(
+    manage(
         "primary_conninfo",
         primary_conninfo(config, conf, credentials, major, timeout_s),
         "the cluster chooses each standby's upstream",
     );
-    own(
+    manage(
         "primary_slot_name",
         conf.slot.clone().unwrap_or_default(),
         "the cluster chooses each standby's upstream",
     );
-    own(
+    manage(
         "synchronous_standby_names",
         conf.synchronous_standby_names.clone(),
         "the cluster records the synchronous set before it takes effect",
     );
-    if major >= KEEPS_LOGICAL_SLOTS {
-        own(
+    if major >= SLOT_SYNC_VERSION {
+        manage(
             "synchronized_standby_slots",
             conf.synchronous_slots.join(", "),
             "logical replication consumers must not receive changes that a failover can lose, or they \
@@ -353,8 +353,8 @@ pub fn owned(
 
 /// Returns the setting that a standby with logical slots needs, so that its primary keeps the catalog rows that
 /// decoding requires.
-pub fn needed_by_logical_slots() -> Owned {
-    Owned {
+pub fn logical_slot_feedback() -> ManagedSetting {
+    ManagedSetting {
         name: "hot_standby_feedback",
         value: "on".to_owned(),
         why: "logical replication slot synchronization requires it",
@@ -398,9 +398,9 @@ fn primary_conninfo(
         ("tcp_user_timeout", &timeout_ms),
         ("options", &options),
     ];
-    if major >= KEEPS_LOGICAL_SLOTS && !upstream.outside {
+    if major >= SLOT_SYNC_VERSION && !upstream.outside {
         // Physical replication needs no database, but slot synchronization does.
-        pairs.push(("dbname", SLOTS_ARE_READ_IN));
+        pairs.push(("dbname", SLOT_SYNC_DATABASE));
     }
     let rest = conninfo_pairs(config, credentials, upstream);
     pairs.extend(rest.iter().map(|(name, value)| (name.as_str(), value.as_str())));
@@ -409,7 +409,7 @@ fn primary_conninfo(
 
 /// Returns the logging defaults, which apply to parameters that the operator has not set.
 pub fn log_defaults(config: &InstanceConfig) -> BTreeMap<&'static str, String> {
-    let log_dir = config.beside(".log").display().to_string();
+    let log_dir = config.sibling_path(".log").display().to_string();
     let pairs = [
         ("logging_collector", "on"),
         ("log_directory", &log_dir),
@@ -429,18 +429,18 @@ pub fn log_defaults(config: &InstanceConfig) -> BTreeMap<&'static str, String> {
 
 /// Whether two values of a setting mean the same to the server.
 pub fn same_value(ours: &str, theirs: &str) -> bool {
-    let plain = |value: &str| match value.trim().to_ascii_lowercase().as_str() {
+    let normalize = |value: &str| match value.trim().to_ascii_lowercase().as_str() {
         "on" | "true" | "yes" | "1" => "on".to_owned(),
         "off" | "false" | "no" | "0" => "off".to_owned(),
         other => size_in_mib(other).map_or_else(|| other.to_owned(), |mib| format!("{mib}MB")),
     };
-    plain(ours) == plain(theirs)
+    normalize(ours) == normalize(theirs)
 }
 
-fn at_least(user: Option<String>, least: u32) -> String {
+fn at_least(user: Option<String>, minimum: u32) -> String {
     user.and_then(|value| value.parse().ok())
         .unwrap_or(0)
-        .max(least)
+        .max(minimum)
         .to_string()
 }
 
@@ -460,11 +460,11 @@ fn size_in_mib(value: &str) -> Option<u64> {
         "tb" => 1 << 30,
         _ => return None,
     };
-    let (whole, fraction) = value[..digits].split_once('.').unwrap_or((&value[..digits], ""));
-    let whole: u64 = whole.parse().ok()?;
+    let (integer, fraction) = value[..digits].split_once('.').unwrap_or((&value[..digits], ""));
+    let integer: u64 = integer.parse().ok()?;
     // Three decimal places are enough.
     let thousandths: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
-    Some((whole.checked_mul(kib)? + thousandths * kib / 1_000) >> 10)
+    Some((integer.checked_mul(kib)? + thousandths * kib / 1_000) >> 10)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Changes the configuration of a running server, and confirms that the change is in effect.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
-use crate::configuration::owned_settings::{CLIENTS, Owned, same_value};
-use crate::instance::Confirmed;
+use crate::configuration::owned_settings::{CLIENTS_PARAMETER, ManagedSetting, same_value};
+use crate::instance::ConfirmedConf;
 use crate::processes::postmaster::Postmaster;
 use crate::sql::session::Session;
 use crate::{Instance, PgError, SLOT_PREFIX, ServerConf};
@@ -15,21 +15,21 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// How long a server may take to apply a reload.
-const IN_FORCE_WITHIN: Duration = Duration::from_secs(5);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a WAL sender has to prove that it has reloaded. After that it is terminated, and its standby reconnects.
-const WALSENDERS_WITHIN: Duration = Duration::from_millis(300);
+const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long to wait before checking the configuration for errors. Most reloads finish long before.
-const ASK_AFTER: Duration = Duration::from_millis(500);
+const CHECK_CONFIG_AFTER: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
-const SQL_WITHIN: Duration = Duration::from_secs(5);
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 const POSTMASTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Selects the processes that must reload first: the control session's backend and, in recovery, the startup process.
 const RELOAD_FIRST: &str = "SELECT pg_backend_pid() UNION ALL \
     SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND pg_is_in_recovery()";
 
 /// The settings that may change while the server runs.
-const DYNAMIC: [&str; 7] = [
-    CLIENTS,
+const DYNAMIC_PARAMETERS: [&str; 7] = [
+    CLIENTS_PARAMETER,
     "primary_conninfo",
     "restore_command",
     "primary_slot_name",
@@ -53,27 +53,27 @@ impl Instance {
         let Some(postmaster) = self.process().current() else {
             let conf = conf.clone();
             return self
-                .off_thread(move |instance| instance.write_configuration(&conf))
+                .run_blocking(move |instance| instance.write_configuration(&conf))
                 .await;
         };
         let admitted = self.admit_waiting_clients(conf, &postmaster).await?;
         let begun = Instant::now();
         let wanted = conf.clone();
         let changed = self
-            .off_thread(move |instance| instance.put_configuration(&wanted))
+            .run_blocking(move |instance| instance.write_configuration_unsynced(&wanted))
             .await?;
-        let known = self
+        let confirmed = self
             .confirmed()
-            .filter(|known| known.postmaster == postmaster.pid);
-        if !changed && known.as_ref().is_some_and(|known| known.conf == *conf) {
+            .filter(|confirmed| confirmed.postmaster == postmaster.pid);
+        if !changed && confirmed.as_ref().is_some_and(|confirmed| confirmed.conf == *conf) {
             return Ok(admitted);
         }
         tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
-        let (flushed, in_force) = tokio::join!(
-            self.off_thread(|instance| instance.flush_configuration()),
-            self.put_into_force(conf, &postmaster, changed, known)
+        let (flushed, applied) = tokio::join!(
+            self.run_blocking(|instance| instance.flush_configuration()),
+            self.reload_and_confirm(conf, &postmaster, changed, confirmed)
         );
-        in_force?;
+        applied?;
         tracing::debug!(after = ?begun.elapsed(), "applied the new server configuration");
         flushed.map(|()| changed)
     }
@@ -89,52 +89,52 @@ impl Instance {
             refuse_clients: true,
             ..conf.clone()
         };
-        let known = self
+        let confirmed = self
             .confirmed()
-            .filter(|known| known.postmaster == postmaster.pid && known.conf == refusing);
-        if conf.refuse_clients || conf.upstream.is_some() || known.is_none() {
+            .filter(|confirmed| confirmed.postmaster == postmaster.pid && confirmed.conf == refusing);
+        if conf.refuse_clients || conf.upstream.is_some() || confirmed.is_none() {
             return Ok(false);
         }
         let wanted = conf.clone();
-        self.off_thread(move |instance| instance.write_door(&wanted))
+        self.run_blocking(move |instance| instance.write_admission_files(&wanted))
             .await?;
-        self.put_into_force(conf, postmaster, true, known).await?;
+        self.reload_and_confirm(conf, postmaster, true, confirmed).await?;
         Ok(true)
     }
 
-    /// Reloads the server and confirms that `conf` is in effect. `known` is the previously confirmed configuration.
-    async fn put_into_force(
+    /// Reloads the server and confirms that `conf` is in effect. `confirmed` is the previously confirmed configuration.
+    async fn reload_and_confirm(
         &self,
         conf: &ServerConf,
         postmaster: &Postmaster,
         changed: bool,
-        known: Option<Confirmed>,
+        confirmed: Option<ConfirmedConf>,
     ) -> Result<(), PgError> {
         self.set_confirmed(None);
         postmaster.signal(Signal::SIGHUP)?;
-        let first = self
-            .control_values("reload the configuration", RELOAD_FIRST, SQL_WITHIN)
+        let priority_pids = self
+            .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
             .await?;
-        let names_before = known.map(|known| known.conf.synchronous_standby_names);
+        let names_before = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
         // A process that still has the old settings cannot acknowledge a commit on a standby or during a promotion.
-        let acknowledges = first.len() == 1 && names_before != Some(SyncRule::unsatisfiable());
+        let acknowledges = priority_pids.len() == 1 && names_before != Some(SyncRule::unsatisfiable());
         if acknowledges || conf.refuse_clients {
             self.wait_for_postmaster().await?;
         } else {
-            self.signal_children(&first, Signal::SIGHUP);
+            self.signal_children(&priority_pids, Signal::SIGHUP);
         }
-        self.wait_in_force(conf).await?;
+        self.wait_until_in_effect(conf).await?;
         self.memory().settings_changed();
         if changed {
-            self.check_access_rules(conf).await?;
+            self.check_hba_entries(conf).await?;
         }
         if conf.refuse_clients {
-            self.end_clients().await?;
+            self.terminate_clients().await?;
         }
         if acknowledges && names_before.as_ref() != Some(&conf.synchronous_standby_names) {
-            settle_walsenders(self).await?;
+            confirm_wal_senders(self).await?;
         }
-        self.set_confirmed(Some(Confirmed {
+        self.set_confirmed(Some(ConfirmedConf {
             postmaster: postmaster.pid,
             conf: conf.clone(),
         }));
@@ -157,7 +157,7 @@ impl Instance {
         };
         let answer = tokio::time::timeout(POSTMASTER_TIMEOUT, handshake).await;
         answer
-            .unwrap_or_else(|late| Err(late.into()))
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
             .map_err(|error| PgError::Connect {
                 to: path.display().to_string(),
                 why: error.to_string(),
@@ -165,29 +165,29 @@ impl Instance {
             })
     }
 
-    pub(crate) async fn off_thread<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Instance) -> Result<T, PgError> + Send + 'static,
     ) -> Result<T, PgError> {
         let instance = self.clone();
-        let writing = tokio::task::spawn_blocking(move || work(&instance));
-        writing.await.map_err(|error| PgError::Process {
+        let task = tokio::task::spawn_blocking(move || work(&instance));
+        task.await.map_err(|error| PgError::Process {
             action: "access the data directory".to_owned(),
             source: std::io::Error::other(error),
         })?
     }
 
     /// Waits until the control session sees the wanted values of all dynamic settings.
-    async fn wait_in_force(&self, conf: &ServerConf) -> Result<(), PgError> {
+    async fn wait_until_in_effect(&self, conf: &ServerConf) -> Result<(), PgError> {
         let begun = Instant::now();
-        let wanted: Vec<Owned> = self
+        let wanted: Vec<ManagedSetting> = self
             .owned_settings(conf)
             .into_iter()
-            .filter(|owned| DYNAMIC.contains(&owned.name))
+            .filter(|owned| DYNAMIC_PARAMETERS.contains(&owned.name))
             .collect();
-        let (mut reset, mut asked, mut reloaded) = (false, false, false);
+        let (mut reset, mut config_checked, mut reloaded) = (false, false, false);
         loop {
-            let why = match self.differing(&wanted).await {
+            let why = match self.find_differences(&wanted).await {
                 // The configuration may have been reloaded once more below.
                 Ok(differing) if differing.is_empty() && (reset || reloaded) => {
                     return self.wait_for_postmaster().await;
@@ -195,7 +195,7 @@ impl Instance {
                 Ok(differing) if differing.is_empty() => return Ok(()),
                 Ok(differing) => {
                     let altered: Vec<&Difference> =
-                        differing.iter().filter(|one| one.by_alter_system).collect();
+                        differing.iter().filter(|difference| difference.by_alter_system).collect();
                     if !altered.is_empty() && !reset {
                         reset = true;
                         self.reset_altered(&altered).await?;
@@ -208,18 +208,18 @@ impl Instance {
                 }
                 Err(error) => error.to_string(),
             };
-            if begun.elapsed() >= ASK_AFTER && !asked {
-                asked = true;
-                if self.leave_refused_out(conf).await? {
+            if begun.elapsed() >= CHECK_CONFIG_AFTER && !config_checked {
+                config_checked = true;
+                if self.disable_rejected_settings_async(conf).await? {
                     reloaded = true;
-                    self.have_it_read()?;
+                    self.signal_reload()?;
                 }
             }
-            if begun.elapsed() >= IN_FORCE_WITHIN {
-                let doing = "apply the new configuration";
+            if begun.elapsed() >= RELOAD_TIMEOUT {
+                let action = "apply the new configuration";
                 return Err(PgError::Deadline {
-                    doing,
-                    after: IN_FORCE_WITHIN,
+                    action,
+                    after: RELOAD_TIMEOUT,
                     why,
                 });
             }
@@ -227,16 +227,16 @@ impl Instance {
         }
     }
 
-    async fn differing(&self, wanted: &[Owned]) -> Result<Vec<Difference>, PgError> {
+    async fn find_differences(&self, wanted: &[ManagedSetting]) -> Result<Vec<Difference>, PgError> {
         let names: Vec<String> = wanted.iter().map(|owned| sql_literal(owned.name)).collect();
         let sql = format!(
             "SELECT name, current_setting(name), sourcefile LIKE '%/postgresql.auto.conf' \
              FROM pg_settings WHERE name IN ({}) \
-             UNION ALL SELECT '{CLIENTS}', coalesce(current_setting('{CLIENTS}', true), ''), false",
+             UNION ALL SELECT '{CLIENTS_PARAMETER}', coalesce(current_setting('{CLIENTS_PARAMETER}', true), ''), false",
             names.join(", ")
         );
         let rows = self
-            .control_rows("read the current settings", &sql, SQL_WITHIN)
+            .control_rows("read the current settings", &sql, SQL_TIMEOUT)
             .await?;
         let found: BTreeMap<String, (String, bool)> = rows
             .into_iter()
@@ -267,10 +267,10 @@ impl Instance {
                 "reverted an ALTER SYSTEM change to a setting managed by the agent"
             );
             let sql = format!("ALTER SYSTEM RESET {}", quote_name(difference.name));
-            self.control_rows("revert an ALTER SYSTEM change", &sql, SQL_WITHIN)
+            self.control_rows("revert an ALTER SYSTEM change", &sql, SQL_TIMEOUT)
                 .await?;
         }
-        self.have_it_read()
+        self.signal_reload()
     }
 
     /// Reloads the configuration files, including changes made outside pgctl.
@@ -278,40 +278,40 @@ impl Instance {
     /// # Errors
     ///
     /// Fails without reloading if the files contain errors.
-    pub async fn read_configuration(&self) -> Result<(), PgError> {
-        const DOING: &str = "read the configuration files";
+    pub async fn reload_configuration(&self) -> Result<(), PgError> {
+        const ACTION: &str = "read the configuration files";
         // Both views read the files when they are queried. A setting that only needs a restart is not an error.
-        let asked = "SELECT format('%s, line %s: %s %s', f.sourcefile, f.sourceline, f.name, f.error) FROM pg_file_settings f \
+        let sql = "SELECT format('%s, line %s: %s %s', f.sourcefile, f.sourceline, f.name, f.error) FROM pg_file_settings f \
              LEFT JOIN pg_settings s ON lower(s.name) = lower(f.name) \
              WHERE f.error IS NOT NULL AND s.context IS DISTINCT FROM 'postmaster' \
              UNION ALL SELECT format('pg_hba.conf, line %s: %s', line_number, error) FROM pg_hba_file_rules \
              WHERE error IS NOT NULL AND type IS NULL";
-        let refused = self.control_rows(DOING, asked, SQL_WITHIN).await?;
-        let refused: Vec<String> = refused.into_iter().flatten().flatten().collect();
-        if !refused.is_empty() {
+        let rejected = self.control_rows(ACTION, sql, SQL_TIMEOUT).await?;
+        let rejected: Vec<String> = rejected.into_iter().flatten().flatten().collect();
+        if !rejected.is_empty() {
             return Err(PgError::Sql {
-                doing: DOING,
-                why: refused.join("; "),
+                action: ACTION,
+                why: rejected.join("; "),
             });
         }
-        self.have_it_read()?;
+        self.signal_reload()?;
         self.wait_for_postmaster().await?;
         self.memory().settings_changed();
         Ok(())
     }
 
-    pub(crate) fn have_it_read(&self) -> Result<(), PgError> {
+    pub(crate) fn signal_reload(&self) -> Result<(), PgError> {
         match self.process().current() {
             Some(postmaster) => postmaster.signal(Signal::SIGHUP),
             None => Err(PgError::NotRunning {
-                doing: "reload the configuration",
+                action: "reload the configuration",
             }),
         }
     }
 
     /// Disables invalid `pg_hba.conf` entries and reloads. A single one makes the server keep all old entries, and
     /// prevents its next start.
-    async fn check_access_rules(&self, conf: &ServerConf) -> Result<(), PgError> {
+    async fn check_hba_entries(&self, conf: &ServerConf) -> Result<(), PgError> {
         // Includes exist from version 16 on. An entry with a type was accepted, and its error is only a warning, such
         // as for `hostssl` while `ssl` is off.
         let file = if self.major() >= 16 { "file_name" } else { "NULL" };
@@ -319,29 +319,29 @@ impl Instance {
             "SELECT {file}, line_number, error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL \
              ORDER BY line_number"
         );
-        let refused = self
-            .control_rows("read the pg_hba.conf entries", &sql, SQL_WITHIN)
+        let rejected = self
+            .control_rows("read the pg_hba.conf entries", &sql, SQL_TIMEOUT)
             .await?;
-        if refused.is_empty() {
+        if rejected.is_empty() {
             return Ok(());
         }
         let (instance, conf) = (self.clone(), conf.clone());
-        let leaving_out = tokio::task::spawn_blocking(move || {
-            for row in refused {
+        let task = tokio::task::spawn_blocking(move || {
+            for row in rejected {
                 if let [file, Some(line), why] = row.as_slice()
                     && let Ok(line) = line.parse()
                 {
                     let file = file.as_deref().map(Path::new);
-                    instance.refuse_rule(file, line, why.as_deref().unwrap_or_default())?;
+                    instance.disable_hba_entry(file, line, why.as_deref().unwrap_or_default())?;
                 }
             }
             instance.write_configuration(&conf)
         });
-        leaving_out.await.map_err(|error| PgError::Process {
+        task.await.map_err(|error| PgError::Process {
             action: "disable the rejected pg_hba.conf entries".to_owned(),
             source: std::io::Error::other(error),
         })??;
-        self.have_it_read()
+        self.signal_reload()
     }
 }
 
@@ -362,39 +362,39 @@ impl std::fmt::Display for Difference {
 /// The postmaster has signaled every sender, but a busy one reloads only at the top of its loop. Until then it could
 /// release a commit that the new set does not cover. A sender whose standby has confirmed WAL written after the reload
 /// has passed that point. Any other sender is terminated, and its standby reconnects.
-async fn settle_walsenders(instance: &Instance) -> Result<(), PgError> {
-    let doing = "apply the synchronous set to the WAL senders";
+async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
+    let action = "apply the synchronous set to the WAL senders";
     // Consumers and base backups that the set does not list cannot release a commit, and confirm at their own pace.
     let present = format!(
         "SELECT pid FROM pg_stat_get_wal_senders() sender WHERE state IN ('streaming', 'catchup') AND NOT pg_is_in_recovery() \
          AND (sync_priority > 0 OR EXISTS (SELECT FROM pg_get_replication_slots() \
          WHERE active_pid = sender.pid AND slot_type = 'physical' AND starts_with(slot_name, '{SLOT_PREFIX}')))"
     );
-    let pids = instance.control_values(doing, &present, SQL_WITHIN).await?;
+    let pids = instance.control_values(action, &present, SQL_TIMEOUT).await?;
     if pids.is_empty() {
         return Ok(());
     }
-    let mark = instance.current_wal_flush().await?;
+    let marker_lsn = instance.current_wal_flush().await?;
     let unproven = format!(
-        "SELECT pid FROM pg_stat_get_wal_senders() WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{mark}')",
+        "SELECT pid FROM pg_stat_get_wal_senders() WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{marker_lsn}')",
         pids.join(", ")
     );
     let begun = Instant::now();
-    let mut ended = false;
+    let mut terminated = false;
     loop {
-        let left = instance.control_values(doing, &unproven, SQL_WITHIN).await?;
-        if left.is_empty() {
+        let remaining = instance.control_values(action, &unproven, SQL_TIMEOUT).await?;
+        if remaining.is_empty() {
             return Ok(());
         }
-        if begun.elapsed() >= WALSENDERS_WITHIN && !ended {
-            ended = true;
-            instance.signal_children(&left, Signal::SIGTERM);
+        if begun.elapsed() >= WAL_SENDER_TIMEOUT && !terminated {
+            terminated = true;
+            instance.signal_children(&remaining, Signal::SIGTERM);
         }
-        if begun.elapsed() >= IN_FORCE_WITHIN {
-            let why = format!("WAL senders {} neither respond nor exit", left.join(", "));
+        if begun.elapsed() >= RELOAD_TIMEOUT {
+            let why = format!("WAL senders {} neither respond nor exit", remaining.join(", "));
             return Err(PgError::Deadline {
-                doing,
-                after: IN_FORCE_WITHIN,
+                action,
+                after: RELOAD_TIMEOUT,
                 why,
             });
         }
@@ -403,13 +403,13 @@ async fn settle_walsenders(instance: &Instance) -> Result<(), PgError> {
 }
 
 /// Returns a primary's WAL flush position.
-pub(crate) async fn current_flush(session: &Session, doing: &'static str) -> Result<Lsn, PgError> {
+pub(crate) async fn current_flush(session: &Session, action: &'static str) -> Result<Lsn, PgError> {
     let text = session
-        .text(doing, "SELECT pg_current_wal_flush_lsn()", SQL_WITHIN)
+        .text(action, "SELECT pg_current_wal_flush_lsn()", SQL_TIMEOUT)
         .await?
         .unwrap_or_default();
     text.parse().map_err(|error| PgError::Sql {
-        doing,
+        action,
         why: format!("{error}"),
     })
 }

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// A read can overlap a write by the server, so it is retried this many times.
-const TRIES: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(1);
+const MAX_ATTEMPTS: u32 = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// The contents of the control file: `file` for decisions, and the other fields for this crate only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +46,9 @@ pub fn path_in(data_dir: &Path) -> PathBuf {
 pub fn read(data_dir: &Path) -> Result<Option<ControlData>, PgError> {
     let path = path_in(data_dir);
     let mut why = String::new();
-    for turn in 0..TRIES {
-        if turn > 0 {
-            std::thread::sleep(PAUSE);
+    for attempt in 0..MAX_ATTEMPTS {
+        if attempt > 0 {
+            std::thread::sleep(RETRY_DELAY);
         }
         let bytes = match os_account::managed::read(&path) {
             Ok(bytes) => bytes,
@@ -57,8 +57,8 @@ pub fn read(data_dir: &Path) -> Result<Option<ControlData>, PgError> {
         };
         match parse(&bytes) {
             Ok(control) => return Ok(Some(control)),
-            Err(Fault::Layout(text)) => return Err(PgError::ControlFile { path, why: text }),
-            Err(Fault::Torn(text)) => why = text,
+            Err(ParseFailure::Layout(text)) => return Err(PgError::ControlFile { path, why: text }),
+            Err(ParseFailure::Torn(text)) => why = text,
         }
     }
     Err(PgError::ControlFile { path, why })
@@ -87,7 +87,7 @@ fn is_absence(error: &std::io::Error) -> bool {
 }
 
 #[derive(Debug)]
-enum Fault {
+enum ParseFailure {
     /// The read may have overlapped a write, so a retry may succeed.
     Torn(String),
     Layout(String),
@@ -128,36 +128,36 @@ pub(crate) fn consistent_at(mut bytes: Vec<u8>, end: Position) -> Option<Vec<u8>
     Some(bytes)
 }
 
-fn too_short(bytes: &[u8]) -> Fault {
-    Fault::Torn(format!("the file is only {} bytes long", bytes.len()))
+fn too_short(bytes: &[u8]) -> ParseFailure {
+    ParseFailure::Torn(format!("the file is only {} bytes long", bytes.len()))
 }
 
-fn crc_offset(bytes: &[u8]) -> Result<usize, Fault> {
-    match number(bytes, offset::CONTROL_VERSION).ok_or_else(|| too_short(bytes))? {
+fn crc_offset(bytes: &[u8]) -> Result<usize, ParseFailure> {
+    match read_u32(bytes, offset::CONTROL_VERSION).ok_or_else(|| too_short(bytes))? {
         1300 | 1700 => Ok(offset::CRC_UNTIL_17),
         1800 => Ok(offset::CRC_18),
-        0 => Err(Fault::Torn("the file is empty".to_owned())),
-        other => Err(Fault::Layout(format!(
+        0 => Err(ParseFailure::Torn("the file is empty".to_owned())),
+        other => Err(ParseFailure::Layout(format!(
             "control file version {other} is not that of PostgreSQL 13 to 18"
         ))),
     }
 }
 
-fn parse(bytes: &[u8]) -> Result<ControlData, Fault> {
+fn parse(bytes: &[u8]) -> Result<ControlData, ParseFailure> {
     let short = || too_short(bytes);
     let crc_at = crc_offset(bytes)?;
-    let crc = number(bytes, crc_at).ok_or_else(short)?;
+    let crc = read_u32(bytes, crc_at).ok_or_else(short)?;
     if crc32c::crc32c(&bytes[..crc_at]) != crc {
-        return Err(Fault::Torn("incorrect checksum".to_owned()));
+        return Err(ParseFailure::Torn("incorrect checksum".to_owned()));
     }
-    let word = |at: usize| number(bytes, at).ok_or_else(short);
-    let lsn = |at: usize| long(bytes, at).map(Lsn).ok_or_else(short);
+    let word = |at: usize| read_u32(bytes, at).ok_or_else(short);
+    let lsn = |at: usize| read_u64(bytes, at).map(Lsn).ok_or_else(short);
     let state = word(offset::STATE)?;
     Ok(ControlData {
         file: ControlFile {
-            system_id: SystemId(long(bytes, offset::SYSTEM_ID).ok_or_else(short)?),
-            state: state_of(state)
-                .ok_or_else(|| Fault::Layout(format!("unrecognized database cluster state {state}")))?,
+            system_id: SystemId(read_u64(bytes, offset::SYSTEM_ID).ok_or_else(short)?),
+            state: parse_state(state)
+                .ok_or_else(|| ParseFailure::Layout(format!("unrecognized database cluster state {state}")))?,
             checkpoint: lsn(offset::CHECKPOINT)?,
             redo: lsn(offset::REDO)?,
             timeline: TimelineId(word(offset::TIMELINE)?),
@@ -165,8 +165,8 @@ fn parse(bytes: &[u8]) -> Result<ControlData, Fault> {
             min_recovery_timeline: TimelineId(word(offset::MIN_RECOVERY_TIMELINE)?),
             checksums: word(offset::CHECKSUM_VERSION)? != 0,
         },
-        segment_size: size(word(offset::SEGMENT_SIZE)?, SEGMENT_SIZES, "WAL segment")?,
-        page_size: size(word(offset::PAGE_SIZE)?, PAGE_SIZES, "WAL page")?,
+        segment_size: validate_size(word(offset::SEGMENT_SIZE)?, SEGMENT_SIZES, "WAL segment")?,
+        page_size: validate_size(word(offset::PAGE_SIZE)?, PAGE_SIZES, "WAL page")?,
         limits: StandbyLimits {
             max_connections: word(offset::MAX_CONNECTIONS)?,
             max_worker_processes: word(offset::MAX_WORKER_PROCESSES)?,
@@ -181,23 +181,23 @@ fn parse(bytes: &[u8]) -> Result<ControlData, Fault> {
 const SEGMENT_SIZES: RangeInclusive<u32> = 1 << 20..=1 << 30;
 const PAGE_SIZES: RangeInclusive<u32> = 1 << 10..=1 << 16;
 
-fn size(size: u32, possible: RangeInclusive<u32>, of: &str) -> Result<u64, Fault> {
+fn validate_size(size: u32, possible: RangeInclusive<u32>, kind: &str) -> Result<u64, ParseFailure> {
     if size.is_power_of_two() && possible.contains(&size) {
         Ok(u64::from(size))
     } else {
-        Err(Fault::Layout(format!("invalid {of} size of {size} bytes")))
+        Err(ParseFailure::Layout(format!("invalid {kind} size of {size} bytes")))
     }
 }
 
-fn number(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-fn long(bytes: &[u8], at: usize) -> Option<u64> {
+fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_ne_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-fn state_of(number: u32) -> Option<ControlState> {
+fn parse_state(number: u32) -> Option<ControlState> {
     Some(match number {
         0 => ControlState::StartingUp,
         1 => ControlState::ShutDown,
@@ -247,12 +247,12 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_anywhere_is_noticed() {
-        let sound = sample(1300, offset::CRC_UNTIL_17);
+        let valid = sample(1300, offset::CRC_UNTIL_17);
         for at in (0..offset::CRC_UNTIL_17 + 4).filter(|at| !(8..12).contains(at)) {
-            let mut damaged = sound.clone();
+            let mut damaged = valid.clone();
             damaged[at] ^= 0x10;
             assert!(
-                matches!(parse(&damaged), Err(Fault::Torn(_))),
+                matches!(parse(&damaged), Err(ParseFailure::Torn(_))),
                 "a flip at byte {at} went unnoticed"
             );
         }
@@ -273,35 +273,35 @@ mod tests {
 
     #[test]
     fn truncated_empty_and_foreign_files_are_refused() {
-        let sound = sample(1800, offset::CRC_18);
-        assert!(matches!(parse(&sound[..100]), Err(Fault::Torn(_))));
-        assert!(matches!(parse(&[]), Err(Fault::Torn(_))));
-        assert!(matches!(parse(&[0; 8192]), Err(Fault::Torn(_))));
+        let valid = sample(1800, offset::CRC_18);
+        assert!(matches!(parse(&valid[..100]), Err(ParseFailure::Torn(_))));
+        assert!(matches!(parse(&[]), Err(ParseFailure::Torn(_))));
+        assert!(matches!(parse(&[0; 8192]), Err(ParseFailure::Torn(_))));
         assert!(matches!(
             parse(&sample(1900, offset::CRC_18)),
-            Err(Fault::Layout(_))
+            Err(ParseFailure::Layout(_))
         ));
     }
 
     proptest! {
         #[test]
-        fn a_mangled_control_file_is_refused_unless_what_counts_is_as_it_was(
+        fn mangled_file_is_rejected_or_unchanged(
             (version, bytes) in (0..3_usize).prop_flat_map(|which| {
                 let (version, crc_at) =
                     [(1300, offset::CRC_UNTIL_17), (1700, offset::CRC_UNTIL_17), (1800, offset::CRC_18)][which];
-                let counts = sample(version, crc_at)[..crc_at + 4].to_vec();
-                (Just((version, crc_at)), mangled::bytes(&counts))
+                let checksummed = sample(version, crc_at)[..crc_at + 4].to_vec();
+                (Just((version, crc_at)), mangled::bytes(&checksummed))
             }),
         ) {
-            let sound = sample(version.0, version.1);
+            let valid = sample(version.0, version.1);
             if let Ok(found) = parse(&bytes) {
-                prop_assert_eq!(&bytes[..version.1 + 4], &sound[..version.1 + 4]);
-                prop_assert_eq!(found, parse(&sound).expect("sound"));
+                prop_assert_eq!(&bytes[..version.1 + 4], &valid[..version.1 + 4]);
+                prop_assert_eq!(found, parse(&valid).expect("sound"));
             }
         }
 
         #[test]
-        fn any_content_under_a_right_checksum_gives_sizes_that_can_be_counted_with(
+        fn parsed_sizes_are_always_in_range(
             mut bytes in proptest::collection::vec(any::<u8>(), 300..400),
             layout in 0..3_usize,
             sizes in (0..32_u32, 0..32_u32),

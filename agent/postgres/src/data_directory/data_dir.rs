@@ -12,7 +12,7 @@ pub const NO_DATA: &str =
 
 /// The condition of a data directory without a running server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Condition {
+pub enum DataDirCondition {
     /// The directory does not exist or is empty.
     Absent,
     /// A server can be started on it.
@@ -24,81 +24,81 @@ pub enum Condition {
 }
 
 /// Checks the directory's owner, mode, version and control file.
-pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> Condition {
+pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> DataDirCondition {
     let metadata = match std::fs::metadata(data_dir) {
         Ok(metadata) => metadata,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Condition::Absent,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return DataDirCondition::Absent,
         Err(error) => {
-            return Condition::Unusable(format!(
+            return DataDirCondition::Unusable(format!(
                 "could not access directory \"{}\": {error}",
                 data_dir.display()
             ));
         }
     };
-    let shown = data_dir.display();
+    let path = data_dir.display();
     if !metadata.is_dir() {
-        return Condition::Unusable(format!("\"{shown}\" is not a directory; move it away"));
+        return DataDirCondition::Unusable(format!("\"{path}\" is not a directory; move it away"));
     }
     match std::fs::read_dir(data_dir) {
         Ok(mut entries) => {
             if entries.next().is_none() {
-                return Condition::Absent;
+                return DataDirCondition::Absent;
             }
         }
-        Err(error) => return Condition::Unusable(format!("could not read directory \"{shown}\": {error}")),
+        Err(error) => return DataDirCondition::Unusable(format!("could not read directory \"{path}\": {error}")),
     }
     let Some(major) = data_version(data_dir) else {
-        return Condition::Unusable(format!(
-            "directory \"{shown}\" is not empty and has no PG_VERSION, so it is not a PostgreSQL data \
+        return DataDirCondition::Unusable(format!(
+            "directory \"{path}\" is not empty and has no PG_VERSION, so it is not a PostgreSQL data \
              directory; move its contents away or change \"data_dir\""
         ));
     };
     if major != binaries.major() {
-        return Condition::Unusable(format!(
-            "directory \"{shown}\" was initialized by PostgreSQL {major}, but the binaries in \"{}\" \
+        return DataDirCondition::Unusable(format!(
+            "directory \"{path}\" was initialized by PostgreSQL {major}, but the binaries in \"{}\" \
              are version {}; set \"bin_dir\" to the PostgreSQL {major} binaries",
             binaries.dir().display(),
             binaries.major()
         ));
     }
     if metadata.uid() != account.uid.as_raw() {
-        return Condition::Unusable(format!(
-            "directory \"{shown}\" is owned by user ID {}, but the server runs as \"{name}\"; run: \
-             chown -R {name}: {shown}",
+        return DataDirCondition::Unusable(format!(
+            "directory \"{path}\" is owned by user ID {}, but the server runs as \"{name}\"; run: \
+             chown -R {name}: {path}",
             metadata.uid(),
             name = account.name
         ));
     }
     if metadata.mode() & 0o027 != 0 {
-        return Condition::Unusable(format!(
-            "directory \"{shown}\" has mode {:o}, which is too permissive for PostgreSQL; run: chmod \
-             0700 {shown}",
+        return DataDirCondition::Unusable(format!(
+            "directory \"{path}\" has mode {:o}, which is too permissive for PostgreSQL; run: chmod \
+             0700 {path}",
             metadata.mode() & 0o7777
         ));
     }
-    if let Some(why) = blocked_way(data_dir, account) {
-        return Condition::Unusable(why);
+    if let Some(why) = inaccessible_ancestor(data_dir, account) {
+        return DataDirCondition::Unusable(why);
     }
     match control_file::read(data_dir) {
-        Ok(Some(_)) => Condition::Usable,
-        Ok(None) => Condition::Unusable(format!(
-            "directory \"{shown}\" has no control file (global/pg_control), possibly after an \
+        Ok(Some(_)) => DataDirCondition::Usable,
+        Ok(None) => DataDirCondition::Unusable(format!(
+            "directory \"{path}\" has no control file (global/pg_control), possibly after an \
              interrupted copy; move it away to reinitialize the node"
         )),
-        Err(error) => Condition::Unusable(error.to_string()),
+        Err(error) => DataDirCondition::Unusable(error.to_string()),
     }
 }
 
 /// Returns an error message if the server's user cannot traverse one of the ancestors of `path`.
-pub fn blocked_way(path: &Path, account: &Account) -> Option<String> {
-    path.ancestors().skip(1).find_map(|folder| {
-        let metadata = std::fs::metadata(folder).ok()?;
+pub fn inaccessible_ancestor(path: &Path, account: &Account) -> Option<String> {
+    path.ancestors().skip(1).find_map(|dir| {
+        let metadata = std::fs::metadata(dir).ok()?;
         (!account.may_enter(&metadata, false)).then(|| {
             format!(
                 "the server's user \"{}\" has no search permission on directory \"{shown}\"; run: chmod \
                  o+x {shown}",
                 account.name,
-                shown = folder.display()
+                shown = dir.display()
             )
         })
     })

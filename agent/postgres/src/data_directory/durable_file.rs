@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 ///
 /// The new file is fsynced before the rename, and its directory before this returns.
 pub fn replace(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<bool, PgError> {
-    put(path, content.as_ref(), mode, true)
+    replace_with(path, content.as_ref(), mode, true)
 }
 
 /// Like [`replace`], but without fsync, for files that can be rewritten after a crash. Readers still see either the old
 /// or the new content.
-pub fn replace_at_once(path: &Path, content: &str, mode: u32) -> Result<bool, PgError> {
-    put(path, content.as_bytes(), mode, false)
+pub fn replace_unsynced(path: &Path, content: &str, mode: u32) -> Result<bool, PgError> {
+    replace_with(path, content.as_bytes(), mode, false)
 }
 
 /// Like [`replace`], for several files in one directory. All are written before the first fsync, which then covers most
@@ -25,49 +25,49 @@ pub fn replace_at_once(path: &Path, content: &str, mode: u32) -> Result<bool, Pg
 pub fn replace_all(paths: &[PathBuf], content: &str, mode: u32) -> Result<(), PgError> {
     let written: Result<Vec<_>, _> = paths
         .iter()
-        .map(|path| write_aside(path, content.as_bytes(), mode))
+        .map(|path| write_temp(path, content.as_bytes(), mode))
         .collect();
     let written = written?;
-    for (file, aside) in &written {
-        file.sync_all().map_err(PgError::file("flush", aside))?;
+    for (file, temp_path) in &written {
+        file.sync_all().map_err(PgError::file("flush", temp_path))?;
     }
-    for ((_, aside), path) in written.iter().zip(paths) {
-        os_account::rename(aside, path).map_err(PgError::file("install", path))?;
+    for ((_, temp_path), path) in written.iter().zip(paths) {
+        os_account::rename(temp_path, path).map_err(PgError::file("install", path))?;
     }
     paths.first().map_or(Ok(()), |path| sync_parent(path))
 }
 
-fn put(path: &Path, content: &[u8], mode: u32, safely: bool) -> Result<bool, PgError> {
+fn replace_with(path: &Path, content: &[u8], mode: u32, sync: bool) -> Result<bool, PgError> {
     if os_account::read(path).is_ok_and(|old| old == content) {
         return Ok(false);
     }
-    let (file, aside) = write_aside(path, content, mode)?;
-    if safely {
-        file.sync_all().map_err(PgError::file("flush", &aside))?;
+    let (file, temp_path) = write_temp(path, content, mode)?;
+    if sync {
+        file.sync_all().map_err(PgError::file("flush", &temp_path))?;
     }
-    os_account::rename(&aside, path).map_err(PgError::file("install", path))?;
-    if safely {
+    os_account::rename(&temp_path, path).map_err(PgError::file("install", path))?;
+    if sync {
         sync_parent(path)?;
     }
     Ok(true)
 }
 
 /// Writes `content` to a temporary file next to `path`.
-fn write_aside(path: &Path, content: &[u8], mode: u32) -> Result<(File, PathBuf), PgError> {
+fn write_temp(path: &Path, content: &[u8], mode: u32) -> Result<(File, PathBuf), PgError> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".pgctl-new");
-    let aside = path.with_file_name(name);
-    match os_account::remove_file(&aside) {
+    let temp_path = path.with_file_name(name);
+    match os_account::remove_file(&temp_path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(PgError::file("remove", &aside)(error));
+            return Err(PgError::file("remove", &temp_path)(error));
         }
         _ => {}
     }
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(mode);
-    let mut file = os_account::scope(|| options.open(&aside)).map_err(PgError::file("create", &aside))?;
-    file.write_all(content).map_err(PgError::file("write", &aside))?;
-    Ok((file, aside))
+    let mut file = os_account::scope(|| options.open(&temp_path)).map_err(PgError::file("create", &temp_path))?;
+    file.write_all(content).map_err(PgError::file("write", &temp_path))?;
+    Ok((file, temp_path))
 }
 
 /// Fsyncs the parent directory of `path`, so that a creation, rename or removal survives a crash.

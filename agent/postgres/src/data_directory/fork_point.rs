@@ -6,7 +6,7 @@ use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
 /// first timelines differ. If both are on the same timeline, the LSN is the maximum.
 pub fn fork_point(own: &TimelineHistory, other: &TimelineHistory) -> Option<Position> {
     let mut shared = None;
-    for ((timeline, end), (their_timeline, their_end)) in stages(own).into_iter().zip(stages(other)) {
+    for ((timeline, end), (their_timeline, their_end)) in timeline_ends(own).into_iter().zip(timeline_ends(other)) {
         if timeline != their_timeline {
             break;
         }
@@ -22,7 +22,7 @@ pub fn fork_point(own: &TimelineHistory, other: &TimelineHistory) -> Option<Posi
 }
 
 /// Returns each timeline with its end LSN. The current one comes last, with the maximum LSN.
-fn stages(history: &TimelineHistory) -> Vec<(TimelineId, Lsn)> {
+fn timeline_ends(history: &TimelineHistory) -> Vec<(TimelineId, Lsn)> {
     let past = history
         .switches
         .iter()
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_primary_parts_where_its_successor_was_promoted() {
+    fn old_primary_forks_at_the_promotion() {
         assert_eq!(fork_point(&history(1, &[]), &history(4, &[(1, 100)])), at(1, 100));
         assert_eq!(
             fork_point(&history(4, &[(1, 100)]), &history(5, &[(1, 100), (4, 300)])),
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn two_children_of_one_timeline_part_where_the_first_left_it() {
+    fn sibling_timelines_fork_at_the_earlier_switch() {
         assert_eq!(
             fork_point(&history(2, &[(1, 100)]), &history(3, &[(1, 200)])),
             at(1, 100)
@@ -76,14 +76,14 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_to_before_a_failover_parts_from_both_timelines_where_it_ended() {
+    fn restore_before_a_failover_forks_at_its_target() {
         let restored = history(3, &[(1, 200), (2, 100)]);
         assert_eq!(fork_point(&history(1, &[]), &restored), at(1, 100));
         assert_eq!(fork_point(&history(2, &[(1, 200)]), &restored), at(1, 100));
     }
 
     #[test]
-    fn one_timeline_never_parts_from_itself() {
+    fn same_timeline_never_forks() {
         assert_eq!(fork_point(&history(1, &[]), &history(1, &[])), at(1, u64::MAX));
         assert_eq!(
             fork_point(&history(2, &[(1, 9)]), &history(2, &[(1, 9)])),
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_share_nothing() {
+    fn unrelated_histories_have_no_fork_point() {
         assert_eq!(fork_point(&history(1, &[]), &history(3, &[(2, 100)])), None);
     }
 }

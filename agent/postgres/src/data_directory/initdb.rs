@@ -1,6 +1,6 @@
 //! Runs `initdb`, and provides the staging directory in which any new data directory is built.
 
-use crate::data_directory::data_dir::Condition;
+use crate::data_directory::data_dir::DataDirCondition;
 use crate::processes::program::Program;
 use crate::{Instance, PgError, data_directory::durable_file, data_directory::rewind};
 use agent_core::pg::SystemId;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// The suffix of a data directory that is being built. It never holds the only copy of anything, so a leftover of an
 /// interrupted attempt may be removed.
-pub(crate) const UNFINISHED: &str = ".pgctl-new";
+pub(crate) const STAGING_SUFFIX: &str = ".pgctl-new";
 /// The preferred locale, which sorts the same on every machine and supports Unicode, and a fallback that always exists.
 const LOCALES: [&str; 2] = ["C.UTF-8", "C"];
 
@@ -20,11 +20,11 @@ impl Instance {
     ///
     /// Fails if the data directory is not empty, if a server or job is using it, or if `initdb` fails.
     pub async fn initdb(&self) -> Result<SystemId, PgError> {
-        let result = self.initdb_unnoted().await;
-        self.note(result)
+        let result = self.initdb_inner().await;
+        self.record_result(result)
     }
 
-    async fn initdb_unnoted(&self) -> Result<SystemId, PgError> {
+    async fn initdb_inner(&self) -> Result<SystemId, PgError> {
         let _claim = self.claim("initialize the data directory", "initdb")?;
         self.require_absent()?;
         let mut locales = LOCALES.into_iter();
@@ -35,29 +35,29 @@ impl Instance {
                     why: format!("none of these locales is installed: {}", LOCALES.join(", ")),
                 });
             };
-            let place = self.unfinished_place()?;
+            let staging_dir = self.create_staging_dir()?;
             let program = Program::new("initdb")
                 .arg("--pgdata")
-                .arg(&place)
+                .arg(&staging_dir)
                 .arg(format!("--username={}", self.config().superuser))
                 .arg("--data-checksums")
                 .arg("--encoding=UTF8")
                 .arg(format!("--locale={locale}"))
                 .arg("--auth-local=peer")
                 .arg("--auth-host=scram-sha-256");
-            let like_the_old = self
+            let old_server_options = self
                 .old_server()
                 .map(|old| old.initdb.as_slice())
                 .unwrap_or_default();
             let options = &self.config().initdb_options;
-            let program = like_the_old.iter().chain(options).fold(program, Program::arg);
+            let program = old_server_options.iter().chain(options).fold(program, Program::arg);
             match self.run(program, |_| false).await {
                 Ok(_) => {
                     // Record the operator's limits in the control file instead of the defaults.
-                    self.record_limits(&place, &self.config().parameters).await?;
-                    self.finish(&place)?;
+                    self.record_limits(&staging_dir, &self.config().parameters).await?;
+                    self.install_data_dir(&staging_dir)?;
                 }
-                Err(PgError::Program { said, .. })
+                Err(PgError::Program { output: said, .. })
                     if said.contains("invalid locale") && said.contains(locale) =>
                 {
                     continue;
@@ -71,8 +71,8 @@ impl Instance {
     /// Fails unless the data directory is missing or empty.
     pub(crate) fn require_absent(&self) -> Result<(), PgError> {
         match self.condition() {
-            Condition::Absent => Ok(()),
-            Condition::Usable | Condition::HalfRewound(_) | Condition::Unusable(_) => {
+            DataDirCondition::Absent => Ok(()),
+            DataDirCondition::Usable | DataDirCondition::HalfRewound(_) | DataDirCondition::Unusable(_) => {
                 Err(PgError::Unusable {
                     path: self.config().data_dir.clone(),
                     why: "the directory is not empty and will not be overwritten; move it away first"
@@ -83,42 +83,42 @@ impl Instance {
     }
 
     /// Creates an empty staging directory next to the data directory, owned by the server's user.
-    pub(crate) fn unfinished_place(&self) -> Result<PathBuf, PgError> {
-        let place = self.config().beside(UNFINISHED);
+    pub(crate) fn create_staging_dir(&self) -> Result<PathBuf, PgError> {
+        let staging_dir = self.config().sibling_path(STAGING_SUFFIX);
         self.check_movable()?;
         self.finish_setting_aside()?;
         self.finish_deletion()?;
-        self.remove_unfinished_tablespaces(&place)?;
-        match os_account::managed::remove_dir_all(&place) {
+        self.remove_unfinished_tablespaces(&staging_dir)?;
+        match os_account::managed::remove_dir_all(&staging_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(PgError::file("remove", &place)(error));
+                return Err(PgError::file("remove", &staging_dir)(error));
             }
             _ => {}
         }
-        if let Some(parent) = place.parent() {
-            os_account::managed::create_parents(&place).map_err(PgError::file("create", parent))?;
+        if let Some(parent) = staging_dir.parent() {
+            os_account::managed::create_parents(&staging_dir).map_err(PgError::file("create", parent))?;
         }
-        if let Some(why) = crate::data_directory::data_dir::blocked_way(&place, self.account()) {
-            return Err(PgError::Unusable { path: place, why });
+        if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(&staging_dir, self.account()) {
+            return Err(PgError::Unusable { path: staging_dir, why });
         }
-        durable_file::ensure_dir(&place, 0o700)?;
-        Ok(place)
+        durable_file::ensure_dir(&staging_dir, 0o700)?;
+        Ok(staging_dir)
     }
 
     /// Renames a complete staging directory to the data directory, replacing an empty directory of that name.
-    pub(crate) fn finish(&self, place: &Path) -> Result<(), PgError> {
+    pub(crate) fn install_data_dir(&self, staging_dir: &Path) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
-        self.place_wal(place)?;
-        let left = self.settle_tablespaces(place)?;
-        os_account::managed::rename(place, data_dir).map_err(PgError::file("install", data_dir))?;
+        self.relocate_wal(staging_dir)?;
+        let leftover_dirs = self.install_tablespaces(staging_dir)?;
+        os_account::managed::rename(staging_dir, data_dir).map_err(PgError::file("install", data_dir))?;
         durable_file::sync_parent(data_dir)?;
-        for folder in left {
-            if let Err(error) = os_account::managed::remove_dir_all(&folder) {
-                tracing::warn!(folder = %folder.display(), %error, "could not remove an empty directory; the next base backup removes it");
+        for dir in leftover_dirs {
+            if let Err(error) = os_account::managed::remove_dir_all(&dir) {
+                tracing::warn!(folder = %dir.display(), %error, "could not remove an empty directory; the next base backup removes it");
             }
         }
         // The directory that a rewind may have left inconsistent no longer exists.
-        rewind::forget_unfinished(&self.config().state_dir)?;
+        rewind::clear_rewind_marker(&self.config().state_dir)?;
         self.data_dir_replaced();
         self.discard_saved_node_files()
     }

@@ -1,9 +1,9 @@
 //! Creating, inspecting, rewinding and replacing the data directory.
 
-pub(crate) mod aside;
+pub(crate) mod set_aside;
 pub(crate) mod control_file;
 pub(crate) mod data_dir;
-pub(crate) mod data_mark;
+pub(crate) mod data_id;
 pub(crate) mod durable_file;
 pub(crate) mod fork_point;
 pub(crate) mod initdb;

@@ -1,13 +1,13 @@
 //! Creates the data directory from a backup in a repository.
 
-use crate::data_directory::initdb::UNFINISHED;
+use crate::data_directory::initdb::STAGING_SUFFIX;
 use crate::{Instance, PgError};
-use agent_ports::{PlaceTablespace, RestorePlace};
+use agent_ports::{TablespaceDirFactory, RestoreDestination};
 use std::future::Future;
 use std::path::PathBuf;
 
 /// Files of the backed-up server that a restored copy must not keep.
-const LEFT_OUT: [&str; 4] = [
+const REMOVED_FILES: [&str; 4] = [
     "standby.signal",
     "recovery.signal",
     "postmaster.pid",
@@ -15,12 +15,12 @@ const LEFT_OUT: [&str; 4] = [
 ];
 
 /// The `repository` crate keeps this file in the directory until the restore is complete.
-const RESTORING: &str = "pgctl.restoring";
+const RESTORING_FILE: &str = "pgctl.restoring";
 
 impl Instance {
     fn interrupted_restore(&self) -> Option<PathBuf> {
-        let place = self.config().beside(UNFINISHED);
-        (place.join(RESTORING).is_file() && !place.join("global/pg_control").exists()).then_some(place)
+        let staging_dir = self.config().sibling_path(STAGING_SUFFIX);
+        (staging_dir.join(RESTORING_FILE).is_file() && !staging_dir.join("global/pg_control").exists()).then_some(staging_dir)
     }
 
     /// The data directory that was set aside last, with its suffix.
@@ -29,7 +29,7 @@ impl Instance {
             .ok()?
             .flatten();
         let aside = siblings.filter_map(|entry| {
-            let suffix = self.ending_of(&entry.path())?;
+            let suffix = self.suffix_of(&entry.path())?;
             let time = [".diverged-", ".before-restore-"]
                 .iter()
                 .find_map(|kind| suffix.strip_prefix(kind))?;
@@ -44,17 +44,17 @@ impl Instance {
     /// # Errors
     ///
     /// Fails if the data directory is not empty, if a server or job is using it, or if `fill` fails.
-    pub async fn take_restored<F>(&self, fill: impl FnOnce(RestorePlace) -> F + Send) -> Result<(), PgError>
+    pub async fn restore_with<F>(&self, fill: impl FnOnce(RestoreDestination) -> F + Send) -> Result<(), PgError>
     where
         F: Future<Output = Result<(), String>> + Send,
     {
-        let result = self.take_restored_unnoted(fill).await;
-        self.note(result)
+        let result = self.restore_with_inner(fill).await;
+        self.record_result(result)
     }
 
-    async fn take_restored_unnoted<F>(
+    async fn restore_with_inner<F>(
         &self,
-        fill: impl FnOnce(RestorePlace) -> F + Send,
+        fill: impl FnOnce(RestoreDestination) -> F + Send,
     ) -> Result<(), PgError>
     where
         F: Future<Output = Result<(), String>> + Send,
@@ -63,38 +63,38 @@ impl Instance {
         self.require_absent()?;
         let interrupted = self.interrupted_restore();
         let resumes = interrupted.is_some();
-        let place = match interrupted {
-            Some(place) => place,
-            None => self.unfinished_place()?,
+        let staging_dir = match interrupted {
+            Some(staging_dir) => staging_dir,
+            None => self.create_staging_dir()?,
         };
         let instance = self.clone();
-        let place_tablespace: PlaceTablespace = Box::new(move |location| {
+        let place_tablespace: TablespaceDirFactory = Box::new(move |location| {
             instance
-                .place_tablespace(location, resumes)
+                .stage_tablespace(location, resumes)
                 .map_err(|error| error.to_string())
         });
-        fill(RestorePlace {
-            into: place.clone(),
-            place_tablespace,
+        fill(RestoreDestination {
+            target_dir: staging_dir.clone(),
+            create_tablespace_dir: place_tablespace,
             previous: self.newest_aside(),
         })
         .await
         .map_err(|why| PgError::Unusable {
-            path: place.clone(),
+            path: staging_dir.clone(),
             why: format!("could not restore the backup: {why}"),
         })?;
         let instance = self.clone();
-        let finishing = tokio::task::spawn_blocking(move || {
-            crate::data_directory::control_file::check_copy(&place)?;
-            for name in LEFT_OUT {
-                crate::data_directory::durable_file::remove(&place.join(name))?;
+        let task = tokio::task::spawn_blocking(move || {
+            crate::data_directory::control_file::check_copy(&staging_dir)?;
+            for name in REMOVED_FILES {
+                crate::data_directory::durable_file::remove(&staging_dir.join(name))?;
             }
-            instance.restore_node_files(&place)?;
+            instance.restore_node_files(&staging_dir)?;
             // The files need no fsync here. The server flushes them at its start, because it finds that it was not shut
             // down cleanly.
-            instance.finish(&place)
+            instance.install_data_dir(&staging_dir)
         });
-        finishing.await.map_err(|error| PgError::Process {
+        task.await.map_err(|error| PgError::Process {
             action: "move the restored backup into place".to_owned(),
             source: std::io::Error::other(error),
         })?

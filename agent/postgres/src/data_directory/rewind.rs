@@ -3,12 +3,12 @@
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::node_files::Handle;
-use crate::data_directory::aside::{free_name, utc_stamp};
+use crate::data_directory::set_aside::{unused_path, utc_stamp};
 use crate::data_directory::control_file::ControlData;
-use crate::data_directory::data_dir::blocked_way;
+use crate::data_directory::data_dir::inaccessible_ancestor;
 use crate::data_directory::fork_point::fork_point;
 use crate::processes::program::Program;
-use crate::server::lifecycle::{STANDBY_SIGNAL, is_shut_down};
+use crate::server::lifecycle::{STANDBY_SIGNAL, records_shutdown};
 use crate::{
     Instance, PgError, RewindReport, ServerConf, StopMode, data_directory::durable_file, wal::wal_files,
 };
@@ -17,15 +17,15 @@ use agent_core::view::Upstream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const DOING: &str = "rewind the data directory";
-const SQL_WITHIN: Duration = Duration::from_secs(5);
+const ACTION: &str = "rewind the data directory";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long crash recovery may write nothing. It can spend a long time reading pages into shared buffers.
 const RECOVERY_STALL: Duration = Duration::from_secs(3600);
 const POLL: Duration = Duration::from_millis(20);
 /// A marker in the agent's state directory: a rewind may have begun to change files.
-const MARK: &str = "rewind.unfinished";
+const MARKER_FILE: &str = "rewind.unfinished";
 /// The message that `pg_rewind` prints just before it changes the first file.
-const FIRST_CHANGE: &str = "need to copy";
+const FIRST_CHANGE_MESSAGE: &str = "need to copy";
 
 impl Instance {
     /// Makes this stopped data directory able to follow the server at `from`. Saves the WAL after the fork in
@@ -40,37 +40,37 @@ impl Instance {
     /// Fails if the source is unreachable or belongs to another cluster, or if `pg_rewind` fails. If it had begun to
     /// change files, the data directory is unusable and must be set aside.
     pub async fn rewind(&self, from: &Upstream) -> Result<RewindReport, PgError> {
-        let result = self.rewind_unnoted(from).await;
-        self.note(result)
+        let result = self.rewind_inner(from).await;
+        self.record_result(result)
     }
 
     /// Returns whether an interrupted rewind has left the data directory inconsistent. It is then not started until it
     /// has been replaced.
     #[must_use]
     pub fn half_rewound(&self) -> bool {
-        unfinished(&self.config().state_dir).is_some()
+        interrupted_rewind(&self.config().state_dir).is_some()
     }
 
-    async fn rewind_unnoted(&self, from: &Upstream) -> Result<RewindReport, PgError> {
-        if let Some(why) = unfinished(&self.config().state_dir) {
+    async fn rewind_inner(&self, from: &Upstream) -> Result<RewindReport, PgError> {
+        if let Some(why) = interrupted_rewind(&self.config().state_dir) {
             return Err(PgError::Unusable {
                 path: self.config().data_dir.clone(),
                 why,
             });
         }
-        if !is_shut_down(&self.existing_control()?) {
-            self.recover_first().await?;
+        if !records_shutdown(&self.existing_control()?) {
+            self.recover_and_stop().await?;
         }
         if self.process().pid().is_none() {
             // The logging collector may outlive a server that has just stopped.
-            self.wait_exit(SQL_WITHIN).await?;
+            self.wait_exit(SQL_TIMEOUT).await?;
         }
-        let _claim = self.claim(DOING, "rewind")?;
+        let _claim = self.claim(ACTION, "rewind")?;
         let control = self.existing_control()?;
-        let source = self.ask_source(from, control.file.system_id).await?;
-        let own = self.history(control.file.newest_timeline())?;
+        let source = self.inspect_rewind_source(from, control.file.system_id).await?;
+        let local_history = self.history(control.file.newest_timeline())?;
         let end = self.end_of_wal(&control)?;
-        let fork = fork_point(&own, &source.history).ok_or_else(|| PgError::Unrelated {
+        let fork = fork_point(&local_history, &source.history).ok_or_else(|| PgError::Unrelated {
             path: self.config().data_dir.clone(),
         })?;
         if end <= fork.lsn {
@@ -81,10 +81,10 @@ impl Instance {
             });
         }
         let instance = self.clone();
-        let copying = tokio::task::spawn_blocking(move || {
-            instance.keep_diverged_wal(&own, fork, end, control.segment_size)
+        let task = tokio::task::spawn_blocking(move || {
+            instance.save_diverged_wal(&local_history, fork, end, control.segment_size)
         });
-        let diverged_wal = copying.await.map_err(|error| PgError::Process {
+        let diverged_wal = task.await.map_err(|error| PgError::Process {
             action: "copy the diverged WAL".to_owned(),
             source: std::io::Error::other(error),
         })??;
@@ -101,23 +101,23 @@ impl Instance {
         self.save_node_files(data_dir)?;
         let credentials = self.credentials();
         // This writes files and can fail, so it precedes the marker.
-        let source = self.source(from, &credentials.rewind_user, Some(&self.database()))?;
-        let mark = self.config().state_dir.join(MARK);
+        let source = self.source_conninfo(from, &credentials.rewind_user, Some(&self.database()))?;
+        let marker = self.config().state_dir.join(MARKER_FILE);
         let note = format!("{}\n", data_dir.display());
-        durable_file::write_private(&mark, &note)?;
+        durable_file::write_private(&marker, &note)?;
         let mut program = Program::new("pg_rewind")
             .arg("--target-pgdata")
             .arg(data_dir)
             .arg(format!("--source-server={source}"))
             .arg("--progress")
             .env("PGPASSWORD", credentials.rewind_password.expose().to_owned());
-        if self.fetches_target_wal()? {
+        if self.configure_wal_fetching()? {
             program = program.arg("--restore-target-wal");
         }
         let mut changing = false;
         let result = self
             .run(program, |line| {
-                changing |= line.contains(FIRST_CHANGE);
+                changing |= line.contains(FIRST_CHANGE_MESSAGE);
                 line.contains(" kB (")
             })
             .await;
@@ -125,7 +125,7 @@ impl Instance {
             if changing {
                 return Err(error);
             }
-            durable_file::remove_private(&mark)?;
+            durable_file::remove_private(&marker)?;
             self.discard_saved_node_files()?;
             // The message of `pg_rewind` is in the source's locale and cannot be parsed. So connect to the source to
             // find out whether it caused the failure.
@@ -136,7 +136,7 @@ impl Instance {
         }
         self.restore_node_files(data_dir)?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
-        durable_file::remove_private(&mark)?;
+        durable_file::remove_private(&marker)?;
         self.data_dir_replaced();
         self.discard_saved_node_files()
     }
@@ -144,9 +144,9 @@ impl Instance {
     /// Adds a `restore_command`, if there is one, so that `pg_rewind` can fetch WAL that this server has recycled.
     /// Returns whether it did. `pg_rewind` reads it from the stopped server's configuration, which the next start
     /// rewrites.
-    fn fetches_target_wal(&self) -> Result<bool, PgError> {
-        let of_operator = self.last_operators().parameters.remove("restore_command");
-        let command = match (&self.config().wal_commands, &of_operator) {
+    fn configure_wal_fetching(&self) -> Result<bool, PgError> {
+        let operator_command = self.last_operator_settings().parameters.remove("restore_command");
+        let command = match (&self.config().wal_commands, &operator_command) {
             (Some(commands), _) => &commands.exact,
             (None, Some(command)) if !command.trim().is_empty() => command,
             (None, _) => return Ok(false),
@@ -162,9 +162,9 @@ impl Instance {
     }
 
     /// Starts the server as a standby without an upstream, lets it replay all its WAL, and shuts it down cleanly.
-    async fn recover_first(&self) -> Result<(), PgError> {
-        let alone = ServerConf::alone();
-        let conf = self.last_conf().map_or(alone, |conf| ServerConf {
+    async fn recover_and_stop(&self) -> Result<(), PgError> {
+        let standalone = ServerConf::standalone();
+        let conf = self.last_conf().map_or(standalone, |conf| ServerConf {
             upstream: None,
             slot: None,
             recovery: None,
@@ -172,10 +172,10 @@ impl Instance {
         });
         self.start(&conf).await?;
         let recovery = async {
-            while self.tail_position().await.is_err() {
+            while self.standby_wal_end().await.is_err() {
                 if self.process().pid().is_none() {
-                    let (said, log) = self.log_tail();
-                    return Err(PgError::StartFailed { said, log });
+                    let (log_excerpt, log) = self.log_tail();
+                    return Err(PgError::StartFailed { output: log_excerpt, log });
                 }
                 tokio::time::sleep(POLL).await;
             }
@@ -187,8 +187,8 @@ impl Instance {
         if matches!(recovered, Err(PgError::StartFailed { .. })) {
             return recovered;
         }
-        self.stop(StopMode::Fast, SQL_WITHIN * 12).await?;
-        self.wait_exit(SQL_WITHIN * 12).await?;
+        self.stop(StopMode::Fast, SQL_TIMEOUT * 12).await?;
+        self.wait_exit(SQL_TIMEOUT * 12).await?;
         recovered
     }
 
@@ -201,25 +201,25 @@ impl Instance {
     }
 
     /// Copies the segments with WAL after the fork, and the history files. Returns the directory of the copies.
-    fn keep_diverged_wal(
+    fn save_diverged_wal(
         &self,
-        own: &TimelineHistory,
+        local_history: &TimelineHistory,
         fork: Position,
         end: Lsn,
         segment_size: u64,
     ) -> Result<PathBuf, PgError> {
-        let root = self.config().beside(".diverged");
+        let root = self.config().sibling_path(".diverged");
         durable_file::ensure_dir(&root, 0o700)?;
-        if let Some(why) = blocked_way(&root, self.account()) {
+        if let Some(why) = inaccessible_ancestor(&root, self.account()) {
             return Err(PgError::Unusable { path: root, why });
         }
-        let place = free_name(&root.join(utc_stamp(agent_ports::wall_time::now())));
-        durable_file::ensure_dir(&place, 0o700)?;
-        let folder = wal_files::folder(&self.config().data_dir);
+        let target_dir = unused_path(&root.join(utc_stamp(agent_ports::wall_time::now())));
+        durable_file::ensure_dir(&target_dir, 0o700)?;
+        let wal_dir = wal_files::pg_wal_dir(&self.config().data_dir);
         let first = fork.lsn.0 - fork.lsn.0 % segment_size;
-        let belongs = |timeline: TimelineId| timeline >= fork.timeline && own.end_of(timeline).is_some();
-        for entry in std::fs::read_dir(&folder)
-            .map_err(PgError::file("list", &folder))?
+        let belongs = |timeline: TimelineId| timeline >= fork.timeline && local_history.end_of(timeline).is_some();
+        for entry in std::fs::read_dir(&wal_dir)
+            .map_err(PgError::file("list", &wal_dir))?
             .flatten()
         {
             let name = entry.file_name();
@@ -230,14 +230,14 @@ impl Instance {
                 segment.is_some_and(|(timeline, start)| belongs(timeline) && start.0 >= first && start < end);
             let history = name.to_str().is_some_and(|name| name.ends_with(".history"));
             if (wanted || history)
-                && let Some(file) = Handle::open(&folder, Path::new(&name))?
+                && let Some(file) = Handle::open(&wal_dir, Path::new(&name))?
             {
-                copy_durably(&file.path(), &place.join(&name))?;
+                copy_durably(&file.path(), &target_dir.join(&name))?;
             }
         }
-        durable_file::sync_parent(&place.join("."))?;
-        durable_file::sync_parent(&place)?;
-        Ok(place)
+        durable_file::sync_parent(&target_dir.join("."))?;
+        durable_file::sync_parent(&target_dir)?;
+        Ok(target_dir)
     }
 }
 
@@ -248,16 +248,16 @@ fn copy_durably(from: &Path, to: &Path) -> Result<(), PgError> {
 }
 
 /// Returns why the data directory is unusable, if a rewind was interrupted after its first change.
-pub(crate) fn unfinished(state_dir: &Path) -> Option<String> {
-    let noted = std::fs::read_to_string(state_dir.join(MARK)).ok()?;
+pub(crate) fn interrupted_rewind(state_dir: &Path) -> Option<String> {
+    let data_dir = std::fs::read_to_string(state_dir.join(MARKER_FILE)).ok()?;
     Some(format!(
         "a rewind of {} was interrupted and left the data directory inconsistent; it will be set aside \
          and the node reinitialized",
-        noted.trim()
+        data_dir.trim()
     ))
 }
 
 /// Removes the marker. Call this once the affected data directory has been moved or replaced.
-pub(crate) fn forget_unfinished(state_dir: &Path) -> Result<(), PgError> {
-    durable_file::remove_private(&state_dir.join(MARK))
+pub(crate) fn clear_rewind_marker(state_dir: &Path) -> Result<(), PgError> {
+    durable_file::remove_private(&state_dir.join(MARKER_FILE))
 }

@@ -5,37 +5,37 @@
 //!
 //! Invariant: only directories that a data directory of this instance links to are renamed or removed.
 
-use crate::data_directory::aside::remove_tree;
+use crate::data_directory::set_aside::remove_tree;
 use crate::{Instance, PgError, data_directory::durable_file};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const LINKS: &str = "pg_tblspc";
+const LINKS_DIR: &str = "pg_tblspc";
 /// A marker in a staged tablespace: its version directory is being moved to the final location.
-const TAKES_ITS_PLACE: &str = "takes-its-place";
+const INSTALLING_MARKER: &str = "takes-its-place";
 /// A marker in the agent's state directory that names the data directory being set aside.
-const MARK: &str = "set-aside.unfinished";
+const SET_ASIDE_MARKER: &str = "set-aside.unfinished";
 
 /// A link in `pg_tblspc`, and its target.
-pub(crate) struct Space {
+pub(crate) struct Tablespace {
     pub link: PathBuf,
     pub location: PathBuf,
 }
 
 /// Returns the tablespaces that a data directory links to. Empty if the directory does not exist.
-pub(crate) fn spaces(data_dir: &Path) -> Result<Vec<Space>, PgError> {
-    let folder = data_dir.join(LINKS);
-    let entries = match fs::read_dir(&folder) {
+pub(crate) fn list_tablespaces(data_dir: &Path) -> Result<Vec<Tablespace>, PgError> {
+    let dir = data_dir.join(LINKS_DIR);
+    let entries = match fs::read_dir(&dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(PgError::file("list", &folder)(error)),
+        Err(error) => return Err(PgError::file("list", &dir)(error)),
     };
     let mut found = Vec::new();
     for entry in entries {
-        let link = entry.map_err(PgError::file("list", &folder))?.path();
+        let link = entry.map_err(PgError::file("list", &dir))?.path();
         if link.is_symlink() {
             let location = fs::read_link(&link).map_err(PgError::file("read", &link))?;
-            found.push(Space { link, location });
+            found.push(Tablespace { link, location });
         }
     }
     Ok(found)
@@ -43,8 +43,8 @@ pub(crate) fn spaces(data_dir: &Path) -> Result<Vec<Space>, PgError> {
 
 /// Returns the `PG_<major>_<catalog version>` directory in a tablespace location, if there is one. Directories that
 /// were set aside have a suffix, and do not match.
-pub(crate) fn server_folder(location: &Path, major: u32) -> Result<Option<PathBuf>, PgError> {
-    let begins = format!("PG_{major}_");
+pub(crate) fn version_dir(location: &Path, major: u32) -> Result<Option<PathBuf>, PgError> {
+    let prefix = format!("PG_{major}_");
     let entries = match fs::read_dir(location) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -53,32 +53,32 @@ pub(crate) fn server_folder(location: &Path, major: u32) -> Result<Option<PathBu
     for entry in entries {
         let entry = entry.map_err(PgError::file("list", location))?;
         let name = entry.file_name();
-        let own = name
+        let is_version_dir = name
             .to_str()
-            .and_then(|name| name.strip_prefix(&begins))
+            .and_then(|name| name.strip_prefix(&prefix))
             .is_some_and(|number| !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()));
-        if own {
+        if is_version_dir {
             return Ok(Some(entry.path()));
         }
     }
     Ok(None)
 }
 
-/// Returns the version directory in `location` that was set aside with `ending`.
-pub(crate) fn aside_folder(location: &Path, major: u32, ending: &str) -> Result<Option<PathBuf>, PgError> {
+/// Returns the version directory in `location` that was set aside with `suffix`.
+pub(crate) fn set_aside_version_dir(location: &Path, major: u32, suffix: &str) -> Result<Option<PathBuf>, PgError> {
     let entries = match fs::read_dir(location) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(PgError::file("list", location)(error)),
     };
-    let begins = format!("PG_{major}_");
+    let prefix = format!("PG_{major}_");
     let mut names = entries.flatten().map(|entry| entry.path());
     Ok(names.find(|path| {
         let name = path
             .file_name()
             .and_then(|name| name.to_str())
             .unwrap_or_default();
-        name.starts_with(&begins) && name.ends_with(ending)
+        name.starts_with(&prefix) && name.ends_with(suffix)
     }))
 }
 
@@ -87,19 +87,19 @@ pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), PgError> {
     durable_file::sync_parent(to)
 }
 
-pub(crate) fn with_ending(path: &Path, ending: &str) -> PathBuf {
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(ending);
+    name.push(suffix);
     path.with_file_name(name)
 }
 
 /// Renames the version directories of `aside`, a data directory that has already been renamed. Idempotent.
-fn set_aside(aside: &Path, ending: &str, major: u32) -> Result<(), PgError> {
-    for space in spaces(aside)? {
-        if aside_folder(&space.location, major, ending)?.is_none()
-            && let Some(folder) = server_folder(&space.location, major)?
+fn set_aside(aside: &Path, suffix: &str, major: u32) -> Result<(), PgError> {
+    for tablespace in list_tablespaces(aside)? {
+        if set_aside_version_dir(&tablespace.location, major, suffix)?.is_none()
+            && let Some(dir) = version_dir(&tablespace.location, major)?
         {
-            rename(&folder, &with_ending(&folder, ending))?;
+            rename(&dir, &with_suffix(&dir, suffix))?;
         }
     }
     Ok(())
@@ -107,51 +107,51 @@ fn set_aside(aside: &Path, ending: &str, major: u32) -> Result<(), PgError> {
 
 /// Removes the version directories of `restored`, but never those that belong to `aside`.
 fn remove_restored(restored: &Path, aside: Option<(&Path, &str)>, major: u32) -> Result<(), PgError> {
-    let kept = aside.map_or(Ok(Vec::new()), |(aside, _)| spaces(aside))?;
-    for space in spaces(restored)? {
-        let is_kept = kept.iter().any(|old| old.location == space.location);
+    let kept = aside.map_or(Ok(Vec::new()), |(aside, _)| list_tablespaces(aside))?;
+    for tablespace in list_tablespaces(restored)? {
+        let is_kept = kept.iter().any(|old| old.location == tablespace.location);
         let was_moved = match aside {
-            Some((_, ending)) if is_kept => aside_folder(&space.location, major, ending)?.is_some(),
+            Some((_, suffix)) if is_kept => set_aside_version_dir(&tablespace.location, major, suffix)?.is_some(),
             _ => true,
         };
-        if was_moved && let Some(folder) = server_folder(&space.location, major)? {
-            remove_tree(&folder)?;
+        if was_moved && let Some(dir) = version_dir(&tablespace.location, major)? {
+            remove_tree(&dir)?;
         }
     }
     Ok(())
 }
 
 /// Reverts [`set_aside`], replacing any directories that a restore has created.
-fn bring_back(aside: &Path, ending: &str, major: u32) -> Result<(), PgError> {
-    for space in spaces(aside)? {
-        let Some(old) = aside_folder(&space.location, major, ending)? else {
+fn move_back(aside: &Path, suffix: &str, major: u32) -> Result<(), PgError> {
+    for tablespace in list_tablespaces(aside)? {
+        let Some(old) = set_aside_version_dir(&tablespace.location, major, suffix)? else {
             continue;
         };
-        if let Some(restored) = server_folder(&space.location, major)? {
+        if let Some(restored) = version_dir(&tablespace.location, major)? {
             remove_tree(&restored)?;
         }
         let name = old.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let own = name.strip_suffix(ending).unwrap_or(name);
-        rename(&old, &old.with_file_name(own))?;
+        let original_name = name.strip_suffix(suffix).unwrap_or(name);
+        rename(&old, &old.with_file_name(original_name))?;
     }
     Ok(())
 }
 
 /// Removes the tablespaces of an unfinished copy, at whatever point it was interrupted.
-fn remove_unfinished(place: &Path, incoming: &str, major: u32) -> Result<(), PgError> {
-    for space in spaces(place)? {
-        let is_incoming = space.location.file_name().is_some_and(|name| name == incoming);
-        let home = match space.location.parent() {
-            Some(parent) if is_incoming => parent.to_owned(),
-            _ => space.location.clone(),
+fn remove_unfinished(staging_dir: &Path, staging_name: &str, major: u32) -> Result<(), PgError> {
+    for tablespace in list_tablespaces(staging_dir)? {
+        let is_staged = tablespace.location.file_name().is_some_and(|name| name == staging_name);
+        let location_dir = match tablespace.location.parent() {
+            Some(parent) if is_staged => parent.to_owned(),
+            _ => tablespace.location.clone(),
         };
-        let copy = home.join(incoming);
+        let copy = location_dir.join(staging_name);
         // The version directory was installed, but its data directory was not.
-        if copy.join(TAKES_ITS_PLACE).exists()
-            && server_folder(&copy, major)?.is_none()
-            && let Some(folder) = server_folder(&home, major)?
+        if copy.join(INSTALLING_MARKER).exists()
+            && version_dir(&copy, major)?.is_none()
+            && let Some(dir) = version_dir(&location_dir, major)?
         {
-            remove_tree(&folder)?;
+            remove_tree(&dir)?;
         }
         remove_tree(&copy)?;
     }
@@ -160,27 +160,27 @@ fn remove_unfinished(place: &Path, incoming: &str, major: u32) -> Result<(), PgE
 
 /// Moves the staged tablespaces of a complete copy to their final locations, and updates its links. Returns the staging
 /// directories, which can then be removed.
-fn settle(place: &Path, incoming: &str, major: u32) -> Result<Vec<PathBuf>, PgError> {
-    let mut left = Vec::new();
-    for space in spaces(place)? {
-        let home = match (space.location.file_name(), space.location.parent()) {
-            (Some(name), Some(home)) if name == incoming => home,
+fn install_staged(staging_dir: &Path, staging_name: &str, major: u32) -> Result<Vec<PathBuf>, PgError> {
+    let mut leftover_dirs = Vec::new();
+    for tablespace in list_tablespaces(staging_dir)? {
+        let location_dir = match (tablespace.location.file_name(), tablespace.location.parent()) {
+            (Some(name), Some(location_dir)) if name == staging_name => location_dir,
             _ => continue,
         };
-        if let Some(folder) = server_folder(&space.location, major)? {
-            let to = home.join(folder.file_name().unwrap_or_default());
+        if let Some(dir) = version_dir(&tablespace.location, major)? {
+            let to = location_dir.join(dir.file_name().unwrap_or_default());
             if to.exists() {
                 return Err(occupied(&to));
             }
-            durable_file::replace(&space.location.join(TAKES_ITS_PLACE), "", 0o600)?;
-            rename(&folder, &to)?;
+            durable_file::replace(&tablespace.location.join(INSTALLING_MARKER), "", 0o600)?;
+            rename(&dir, &to)?;
         }
-        let next = with_ending(&space.link, ".pgctl-new");
-        os_account::symlink(home, &next).map_err(PgError::file("create", &next))?;
-        rename(&next, &space.link)?;
-        left.push(space.location);
+        let new_link = with_suffix(&tablespace.link, ".pgctl-new");
+        os_account::symlink(location_dir, &new_link).map_err(PgError::file("create", &new_link))?;
+        rename(&new_link, &tablespace.link)?;
+        leftover_dirs.push(tablespace.location);
     }
-    Ok(left)
+    Ok(leftover_dirs)
 }
 
 fn occupied(path: &Path) -> PgError {
@@ -195,7 +195,7 @@ fn occupied(path: &Path) -> PgError {
 impl Instance {
     /// Returns the name of the staging directory in each tablespace location. It depends on the data directory's path,
     /// so that two nodes on one host never share it.
-    fn incoming(&self) -> String {
+    fn staging_name(&self) -> String {
         let path = self.config().data_dir.as_os_str().as_encoded_bytes();
         format!("pgctl-new-{:08x}", crc32c::crc32c(path))
     }
@@ -207,38 +207,38 @@ impl Instance {
     /// # Errors
     ///
     /// Fails if the location already contains a server's data, or the directory cannot be created.
-    pub(crate) fn place_tablespace(&self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
+    pub(crate) fn stage_tablespace(&self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
         let location: PathBuf = location.components().collect();
-        let home = self.config().tablespace_map.get(&location).unwrap_or(&location);
-        if let Some(folder) = server_folder(home, self.major())? {
-            return Err(occupied(&folder));
+        let location_dir = self.config().tablespace_map.get(&location).unwrap_or(&location);
+        if let Some(dir) = version_dir(location_dir, self.major())? {
+            return Err(occupied(&dir));
         }
         let data_dir = &self.config().data_dir;
-        if home.starts_with(data_dir) || data_dir.starts_with(home) {
+        if location_dir.starts_with(data_dir) || data_dir.starts_with(location_dir) {
             return Err(PgError::Unusable {
-                path: home.clone(),
+                path: location_dir.clone(),
                 why: "the tablespace directory and the data directory are nested; set another location \
                      in postgres.tablespace_map"
                     .to_owned(),
             });
         }
-        let provide = || match home.exists() {
+        let provide = || match location_dir.exists() {
             true => Ok(()),
-            false => os_account::managed::provide_dir(home),
+            false => os_account::managed::provide_dir(location_dir),
         };
         let provided = if self.config().tablespace_map.contains_key(&location) {
             provide()
         } else {
-            os_account::managed::at_untrusted_location(home, provide)
+            os_account::managed::at_untrusted_location(location_dir, provide)
         };
-        provided.map_err(PgError::file("create", home))?;
-        if let Some(why) = crate::data_directory::data_dir::blocked_way(&home.join(LINKS), self.account()) {
+        provided.map_err(PgError::file("create", location_dir))?;
+        if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(&location_dir.join(LINKS_DIR), self.account()) {
             return Err(PgError::Unusable {
-                path: home.clone(),
+                path: location_dir.clone(),
                 why,
             });
         }
-        let copy = home.join(self.incoming());
+        let copy = location_dir.join(self.staging_name());
         if resume && copy.is_dir() && !copy.is_symlink() {
             return Ok(copy);
         }
@@ -248,23 +248,23 @@ impl Instance {
         Ok(copy)
     }
 
-    /// Links the unfinished copy `place` to its own copies of the source's `tablespaces`, and removes any other.
+    /// Links the unfinished copy `staging_dir` to its own copies of the source's `tablespaces`, and removes any other.
     pub(crate) fn link_tablespaces(
         &self,
-        place: &Path,
+        staging_dir: &Path,
         tablespaces: &[(u32, String)],
     ) -> Result<(), PgError> {
         let mut copies = Vec::new();
         for (oid, location) in tablespaces {
-            let link = place.join(LINKS).join(oid.to_string());
-            copies.push((link, self.place_tablespace(Path::new(location), true)?));
+            let link = staging_dir.join(LINKS_DIR).join(oid.to_string());
+            copies.push((link, self.stage_tablespace(Path::new(location), true)?));
         }
-        for space in spaces(place)? {
-            let is_own = space.location.ends_with(self.incoming());
-            if is_own && !copies.iter().any(|(_, copy)| *copy == space.location) {
-                remove_tree(&space.location)?;
+        for tablespace in list_tablespaces(staging_dir)? {
+            let is_own = tablespace.location.ends_with(self.staging_name());
+            if is_own && !copies.iter().any(|(_, copy)| *copy == tablespace.location) {
+                remove_tree(&tablespace.location)?;
             }
-            durable_file::remove(&space.link)?;
+            durable_file::remove(&tablespace.link)?;
         }
         for (link, copy) in copies {
             remove_tree(&link)?;
@@ -273,21 +273,21 @@ impl Instance {
         Ok(())
     }
 
-    pub(crate) fn remove_unfinished_tablespaces(&self, place: &Path) -> Result<(), PgError> {
-        remove_unfinished(place, &self.incoming(), self.major())
+    pub(crate) fn remove_unfinished_tablespaces(&self, staging_dir: &Path) -> Result<(), PgError> {
+        remove_unfinished(staging_dir, &self.staging_name(), self.major())
     }
 
-    /// See [`settle`].
-    pub(crate) fn settle_tablespaces(&self, place: &Path) -> Result<Vec<PathBuf>, PgError> {
-        settle(place, &self.incoming(), self.major())
+    /// See [`install_staged`].
+    pub(crate) fn install_tablespaces(&self, staging_dir: &Path) -> Result<Vec<PathBuf>, PgError> {
+        install_staged(staging_dir, &self.staging_name(), self.major())
     }
 
     /// Renames the data directory to `aside`, and its version directories with the same suffix. After a crash,
     /// [`Instance::finish_setting_aside`] completes this.
     pub(crate) fn move_aside(&self, aside: &Path) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
-        let mark = self.config().state_dir.join(MARK);
-        durable_file::write_private(&mark, &aside.display().to_string())?;
+        let marker = self.config().state_dir.join(SET_ASIDE_MARKER);
+        durable_file::write_private(&marker, &aside.display().to_string())?;
         rename(data_dir, aside)?;
         self.finish_setting_aside()
     }
@@ -295,29 +295,29 @@ impl Instance {
     /// Renames the remaining version directories of a data directory that was set aside, for example just before a
     /// crash.
     pub(crate) fn finish_setting_aside(&self) -> Result<(), PgError> {
-        let mark = self.config().state_dir.join(MARK);
-        let aside = match fs::read_to_string(&mark) {
+        let marker = self.config().state_dir.join(SET_ASIDE_MARKER);
+        let aside = match fs::read_to_string(&marker) {
             Ok(text) => PathBuf::from(text),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(PgError::file("read", &mark)(error)),
+            Err(error) => return Err(PgError::file("read", &marker)(error)),
         };
-        if let Some(ending) = self.ending_of(&aside) {
-            set_aside(&aside, &ending, self.major())?;
+        if let Some(suffix) = self.suffix_of(&aside) {
+            set_aside(&aside, &suffix, self.major())?;
         }
-        durable_file::remove_private(&mark)
+        durable_file::remove_private(&marker)
     }
 
     /// Returns the suffix that `aside` adds to the data directory's name.
-    pub(crate) fn ending_of(&self, aside: &Path) -> Option<String> {
-        let own = self.config().data_dir.file_name()?.to_str()?;
-        let ending = aside.file_name()?.to_str()?.strip_prefix(own)?;
-        (!ending.is_empty()).then(|| ending.to_owned())
+    pub(crate) fn suffix_of(&self, aside: &Path) -> Option<String> {
+        let data_dir_name = self.config().data_dir.file_name()?.to_str()?;
+        let suffix = aside.file_name()?.to_str()?.strip_prefix(data_dir_name)?;
+        (!suffix.is_empty()).then(|| suffix.to_owned())
     }
 
     /// Removes the restored data directory's version directories.
     pub(crate) fn remove_restored_tablespaces(&self, aside: Option<&Path>) -> Result<(), PgError> {
-        let ending = aside.and_then(|aside| self.ending_of(aside));
-        let aside = aside.zip(ending.as_deref());
+        let suffix = aside.and_then(|aside| self.suffix_of(aside));
+        let aside = aside.zip(suffix.as_deref());
         remove_restored(&self.config().data_dir, aside, self.major())
     }
 
@@ -327,9 +327,9 @@ impl Instance {
     }
 
     /// Reverts the renaming of the version directories of `aside`.
-    pub(crate) fn bring_tablespaces_back(&self, aside: &Path) -> Result<(), PgError> {
-        match self.ending_of(aside) {
-            Some(ending) => bring_back(aside, &ending, self.major()),
+    pub(crate) fn move_tablespaces_back(&self, aside: &Path) -> Result<(), PgError> {
+        match self.suffix_of(aside) {
+            Some(suffix) => move_back(aside, &suffix, self.major()),
             None => Ok(()),
         }
     }
@@ -340,15 +340,15 @@ mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
 
-    const ENDING: &str = ".before-restore-20261121T120000Z";
-    const FOLDER: &str = "PG_15_202209061";
-    const INCOMING: &str = "pgctl-new-0000000a";
+    const SUFFIX: &str = ".before-restore-20261121T120000Z";
+    const VERSION_DIR: &str = "PG_15_202209061";
+    const STAGING_NAME: &str = "pgctl-new-0000000a";
 
-    struct Rig(tempfile::TempDir);
+    struct Fixture(tempfile::TempDir);
 
-    impl Rig {
-        fn new() -> Rig {
-            Rig(tempfile::tempdir().expect("a directory"))
+    impl Fixture {
+        fn new() -> Fixture {
+            Fixture(tempfile::tempdir().expect("a directory"))
         }
 
         fn at(&self, name: &str) -> PathBuf {
@@ -356,25 +356,25 @@ mod tests {
         }
 
         /// Creates a data directory with links to these tablespaces.
-        fn data(&self, name: &str, spaces: &[(&str, &str)]) -> PathBuf {
-            let links = self.at(name).join(LINKS);
+        fn data(&self, name: &str, links_to: &[(&str, &str)]) -> PathBuf {
+            let links = self.at(name).join(LINKS_DIR);
             fs::create_dir_all(&links).expect("folders");
-            for (oid, location) in spaces {
+            for (oid, location) in links_to {
                 symlink(self.at(location), links.join(oid)).expect("a link");
             }
             self.at(name)
         }
 
         /// Creates a version directory with one file in `location`.
-        fn fill(&self, location: &str, what: &str) {
-            let folder = self.at(location).join(FOLDER);
-            fs::create_dir_all(&folder).expect("folders");
-            fs::write(folder.join("file"), what).expect("written");
+        fn fill(&self, location: &str, content: &str) {
+            let dir = self.at(location).join(VERSION_DIR);
+            fs::create_dir_all(&dir).expect("folders");
+            fs::write(dir.join("file"), content).expect("written");
         }
 
-        fn there(&self, location: &str, ending: &str) -> Option<String> {
-            let folder = with_ending(&self.at(location).join(FOLDER), ending);
-            fs::read_to_string(folder.join("file")).ok()
+        fn content_at(&self, location: &str, suffix: &str) -> Option<String> {
+            let dir = with_suffix(&self.at(location).join(VERSION_DIR), suffix);
+            fs::read_to_string(dir.join("file")).ok()
         }
     }
 
@@ -383,109 +383,109 @@ mod tests {
     }
 
     #[test]
-    fn what_a_restore_sets_aside_comes_back_however_often_it_is_broken_off() {
-        let rig = Rig::new();
-        let aside = rig.data("aside", &[("1", "a"), ("2", "b")]);
-        rig.fill("a", "old");
-        rig.fill("b", "old");
+    fn set_aside_and_move_back_are_idempotent() {
+        let fixture = Fixture::new();
+        let aside = fixture.data("aside", &[("1", "a"), ("2", "b")]);
+        fixture.fill("a", "old");
+        fixture.fill("b", "old");
         // Simulate an interruption between the two renames.
-        let of_a = rig.at("a").join(FOLDER);
-        rename(&of_a, &with_ending(&of_a, ENDING)).expect("renamed");
+        let dir_in_a = fixture.at("a").join(VERSION_DIR);
+        rename(&dir_in_a, &with_suffix(&dir_in_a, SUFFIX)).expect("renamed");
         for _ in 0..2 {
-            set_aside(&aside, ENDING, 15).expect("set aside");
+            set_aside(&aside, SUFFIX, 15).expect("set aside");
             assert_eq!(
-                (rig.there("a", ENDING), rig.there("b", ENDING)),
+                (fixture.content_at("a", SUFFIX), fixture.content_at("b", SUFFIX)),
                 (text("old"), text("old"))
             );
-            assert_eq!((rig.there("a", ""), rig.there("b", "")), (None, None));
+            assert_eq!((fixture.content_at("a", ""), fixture.content_at("b", "")), (None, None));
         }
         // The backup has one of the two tablespaces, and one that was dropped since. A third belongs to another
         // cluster.
-        let restored = rig.data("data", &[("1", "a"), ("3", "c")]);
+        let restored = fixture.data("data", &[("1", "a"), ("3", "c")]);
         for location in ["a", "c", "others"] {
-            rig.fill(location, "restored");
+            fixture.fill(location, "restored");
         }
         for _ in 0..2 {
-            remove_restored(&restored, Some((&aside, ENDING)), 15).expect("removed");
-            bring_back(&aside, ENDING, 15).expect("brought back");
+            remove_restored(&restored, Some((&aside, SUFFIX)), 15).expect("removed");
+            move_back(&aside, SUFFIX, 15).expect("brought back");
             assert_eq!(
-                (rig.there("a", ""), rig.there("b", "")),
+                (fixture.content_at("a", ""), fixture.content_at("b", "")),
                 (text("old"), text("old"))
             );
             assert_eq!(
-                (rig.there("c", ""), rig.there("others", "")),
+                (fixture.content_at("c", ""), fixture.content_at("others", "")),
                 (None, text("restored"))
             );
         }
     }
 
     #[test]
-    fn an_abort_before_anything_was_moved_leaves_everything_where_it_is() {
-        let rig = Rig::new();
-        let aside = rig.data("aside", &[("1", "a")]);
-        rig.fill("a", "old");
-        let restored = rig.data("data", &[("1", "a")]);
-        remove_restored(&restored, Some((&aside, ENDING)), 15).expect("removes nothing");
-        bring_back(&aside, ENDING, 15).expect("brings nothing");
-        assert_eq!(rig.there("a", ""), text("old"));
+    fn abort_before_any_rename_changes_nothing() {
+        let fixture = Fixture::new();
+        let aside = fixture.data("aside", &[("1", "a")]);
+        fixture.fill("a", "old");
+        let restored = fixture.data("data", &[("1", "a")]);
+        remove_restored(&restored, Some((&aside, SUFFIX)), 15).expect("removes nothing");
+        move_back(&aside, SUFFIX, 15).expect("brings nothing");
+        assert_eq!(fixture.content_at("a", ""), text("old"));
     }
 
     #[test]
-    fn only_folders_of_the_servers_own_version_are_touched() {
-        let rig = Rig::new();
+    fn matches_only_the_servers_version_directory() {
+        let fixture = Fixture::new();
         for name in [
             "a/PG_16_202307071",
             "a/PG_15_202209061.diverged-x",
             "a/PG_15_",
             "a/mine",
         ] {
-            fs::create_dir_all(rig.at(name)).expect("a folder");
+            fs::create_dir_all(fixture.at(name)).expect("a folder");
         }
-        assert_eq!(server_folder(&rig.at("a"), 15).expect("read"), None);
-        assert_eq!(server_folder(&rig.at("nowhere"), 15).expect("read"), None);
-        rig.fill("a", "x");
+        assert_eq!(version_dir(&fixture.at("a"), 15).expect("read"), None);
+        assert_eq!(version_dir(&fixture.at("nowhere"), 15).expect("read"), None);
+        fixture.fill("a", "x");
         assert_eq!(
-            server_folder(&rig.at("a"), 15).expect("read"),
-            Some(rig.at("a").join(FOLDER))
+            version_dir(&fixture.at("a"), 15).expect("read"),
+            Some(fixture.at("a").join(VERSION_DIR))
         );
     }
 
     #[test]
-    fn a_copy_takes_its_place_and_one_that_was_broken_off_goes() {
-        let rig = Rig::new();
-        let incoming = format!("a/{INCOMING}");
+    fn installs_complete_copy_and_removes_interrupted_one() {
+        let fixture = Fixture::new();
+        let staging_name = format!("a/{STAGING_NAME}");
         let begin = || {
-            let place = rig.data("new", &[("1", &incoming)]);
-            rig.fill(&incoming, "copied");
-            place
+            let staging_dir = fixture.data("new", &[("1", &staging_name)]);
+            fixture.fill(&staging_name, "copied");
+            staging_dir
         };
-        let place = begin();
-        remove_unfinished(&place, INCOMING, 15).expect("removed");
-        assert!(!rig.at(&incoming).exists(), "interrupted during the copy");
-        fs::remove_dir_all(&place).expect("removed");
+        let staging_dir = begin();
+        remove_unfinished(&staging_dir, STAGING_NAME, 15).expect("removed");
+        assert!(!fixture.at(&staging_name).exists(), "interrupted during the copy");
+        fs::remove_dir_all(&staging_dir).expect("removed");
 
-        let place = begin();
-        let left = settle(&place, INCOMING, 15).expect("settled");
-        assert_eq!(left, [rig.at(&incoming)]);
-        assert_eq!(rig.there("a", ""), text("copied"));
-        assert_eq!(spaces(&place).expect("read")[0].location, rig.at("a"));
-        remove_unfinished(&place, INCOMING, 15).expect("removed");
+        let staging_dir = begin();
+        let leftover_dirs = install_staged(&staging_dir, STAGING_NAME, 15).expect("settled");
+        assert_eq!(leftover_dirs, [fixture.at(&staging_name)]);
+        assert_eq!(fixture.content_at("a", ""), text("copied"));
+        assert_eq!(list_tablespaces(&staging_dir).expect("read")[0].location, fixture.at("a"));
+        remove_unfinished(&staging_dir, STAGING_NAME, 15).expect("removed");
         assert_eq!(
-            rig.there("a", ""),
+            fixture.content_at("a", ""),
             None,
             "interrupted before the data directory was installed"
         );
-        fs::remove_dir_all(&place).expect("removed");
+        fs::remove_dir_all(&staging_dir).expect("removed");
 
-        rig.fill("a", "another's");
-        let place = begin();
-        settle(&place, INCOMING, 15).expect_err("occupied");
-        remove_unfinished(&place, INCOMING, 15).expect("removed");
+        fixture.fill("a", "another's");
+        let staging_dir = begin();
+        install_staged(&staging_dir, STAGING_NAME, 15).expect_err("occupied");
+        remove_unfinished(&staging_dir, STAGING_NAME, 15).expect("removed");
         assert_eq!(
-            rig.there("a", ""),
+            fixture.content_at("a", ""),
             text("another's"),
             "only the copy's own files are removed"
         );
-        assert!(!rig.at(&incoming).exists());
+        assert!(!fixture.at(&staging_name).exists());
     }
 }

@@ -1,6 +1,6 @@
 //! Checks that the file systems allow a data directory to be created or replaced.
 
-use crate::data_directory::tablespaces::{server_folder, spaces};
+use crate::data_directory::tablespaces::{version_dir, list_tablespaces};
 use crate::{Instance, PgError};
 use agent_core::units::Size;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The directories that grow with the database. Retained WAL and this node's logs are not part of a new copy.
-const DATA: [&str; 5] = ["base", "global", "pg_xact", "pg_multixact", "pg_commit_ts"];
+const DATA_SUBDIRS: [&str; 5] = ["base", "global", "pg_xact", "pg_multixact", "pg_commit_ts"];
 /// The minimum for the WAL that a new copy needs in order to start.
 const WAL_BYTES: u64 = 32 << 20;
 
@@ -108,12 +108,12 @@ impl Instance {
         };
         let parent = data_dir.parent().unwrap_or(data_dir);
         add(parent, WAL_BYTES)?;
-        for name in DATA {
+        for name in DATA_SUBDIRS {
             add(parent, usage(&data_dir.join(name))?)?;
         }
-        for space in spaces(data_dir)? {
-            if let Some(directory) = server_folder(&space.location, self.major())? {
-                add(&space.location, usage(&directory)?)?;
+        for tablespace in list_tablespaces(data_dir)? {
+            if let Some(directory) = version_dir(&tablespace.location, self.major())? {
+                add(&tablespace.location, usage(&directory)?)?;
             }
         }
         for (path, used) in volumes.into_values() {

@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 impl Instance {
-    /// Returns the names of the extensions that are installed for the binaries in `programs`.
-    pub async fn extensions_of(&self, programs: &Path) -> Result<BTreeSet<String>, PgError> {
+    /// Returns the names of the extensions that are installed for the binaries in `bin_dir`.
+    pub async fn installed_extensions(&self, bin_dir: &Path) -> Result<BTreeSet<String>, PgError> {
         // `initdb --show` creates nothing, but requires a data directory argument.
         let show = Program::new("initdb")
-            .of(programs)
+            .with_bin_dir(bin_dir)
             .arg("--show")
             .arg("--pgdata")
-            .arg(programs);
-        let said = self.run(show, |_| false).await?;
-        let share = said.lines().find_map(|line| line.strip_prefix("share_path="));
-        let folder = PathBuf::from(share.unwrap_or_default()).join("extension");
-        let read = PgError::file("read", &folder);
-        let entries = std::fs::read_dir(&folder).map_err(read)?.flatten();
+            .arg(bin_dir);
+        let output = self.run(show, |_| false).await?;
+        let share = output.lines().find_map(|line| line.strip_prefix("share_path="));
+        let extension_dir = PathBuf::from(share.unwrap_or_default()).join("extension");
+        let read = PgError::file("read", &extension_dir);
+        let entries = std::fs::read_dir(&extension_dir).map_err(read)?.flatten();
         let names = entries.filter_map(|entry| {
             let name = entry.file_name();
             name.to_str()?.strip_suffix(".control").map(str::to_owned)

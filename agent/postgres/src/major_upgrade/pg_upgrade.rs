@@ -3,40 +3,40 @@
 //! The new directory is built next to its final path. Its name records the progress, so that an agent can resume after
 //! a crash.
 
-use crate::data_directory::aside::remove_tree;
+use crate::data_directory::set_aside::remove_tree;
 use crate::processes::program::Program;
 use crate::{Instance, PgError, TreeKiller, data_directory::durable_file};
-use agent_core::cluster::Transfer;
+use agent_core::cluster::TransferMode;
 use agent_core::pg::ControlState;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const DOING: &str = "read the locales and encodings of the databases";
-const WITHIN: Duration = Duration::from_secs(10);
+const ACTION: &str = "read the locales and encodings of the databases";
+const SQL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server that has shut down may take to exit.
-const ENDED_WITHIN: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first major version whose `initdb` has `--locale-provider`.
-const PROVIDERS: u32 = 15;
+const LOCALE_PROVIDER_VERSION: u32 = 15;
 /// The first major version whose `initdb` enables data checksums by default.
-const CHECKSUMS_BY_THEMSELVES: u32 = 18;
+const DEFAULT_CHECKSUMS_VERSION: u32 = 18;
 /// `pg_upgrade` renames the old control file to this before the two versions share files.
-const OUT_OF_THE_WAY: &str = "global/pg_control.old";
-const SHARED: &str = "global/pg_control.shared-with-the-new-version";
+const RENAMED_CONTROL_FILE: &str = "global/pg_control.old";
+const SHARED_CONTROL_FILE: &str = "global/pg_control.shared-with-the-new-version";
 /// A marker in the old data directory during `pg_upgrade --swap`, which starts moving files once it has renamed the
 /// control file.
-const MOVES: &str = "pgctl-upgrade-moves-files";
+const SWAP_MARKER: &str = "pgctl-upgrade-moves-files";
 /// The subdirectory of the old data directory that keeps the moved files of an unfinished swap. They may be the only
 /// complete copy.
-const MOVED: &str = "moved-by-pg_upgrade";
+const MOVED_FILES_DIR: &str = "moved-by-pg_upgrade";
 /// A script that `pg_upgrade` writes to its working directory.
-const EXTENSIONS: &str = "update_extensions.sql";
-const REMOVES_THE_OLD_DATA: &str = "delete_old_cluster.sh";
+const UPDATE_EXTENSIONS_SCRIPT: &str = "update_extensions.sql";
+const DELETE_OLD_SCRIPT: &str = "delete_old_cluster.sh";
 /// Part of the message with which `pg_upgrade` reports that the file system can neither link nor clone files.
-const NOT_ON_THIS_DISK: &str = "between old and new data directories";
+const UNSUPPORTED_TRANSFER_MESSAGE: &str = "between old and new data directories";
 /// More than a server has in practice. The control file does not record this setting.
 const MAX_SLOTS: u32 = 4096;
 /// The maximum number of lines quoted from each of `pg_upgrade`'s report files.
-const FOUND: usize = 5;
+const MAX_REPORT_LINES: usize = 5;
 /// `pg_upgrade` starts the old server with its normal configuration. It must then neither archive nor wait for
 /// standbys.
 const OLD_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names=''";
@@ -46,68 +46,68 @@ const OLD_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names=''";
 pub struct Successor {
     pub major: u32,
     /// The directory of the new version's binaries.
-    pub programs: PathBuf,
+    pub bin_dir: PathBuf,
     /// The final path of the new data directory.
     pub data_dir: PathBuf,
     /// The state directory of the new server's agent.
     pub state_dir: PathBuf,
-    pub transfer: Transfer,
+    pub transfer: TransferMode,
 }
 
 /// The progress of a conversion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Progress {
-    Nothing,
+pub enum ConversionProgress {
+    NotStarted,
     /// `initdb` has run, so `pg_upgrade --check` is possible.
-    Empty,
+    Initialized,
     /// `pg_upgrade` has finished.
-    Whole,
+    Converted,
     /// The directory is at its final path.
-    InPlace,
+    Installed,
 }
 
 impl Successor {
-    pub(crate) fn stage(&self, ending: &str) -> PathBuf {
+    pub(crate) fn stage_dir(&self, suffix: &str) -> PathBuf {
         let mut name = self.data_dir.file_name().unwrap_or_default().to_owned();
-        name.push(ending);
+        name.push(suffix);
         self.data_dir.with_file_name(name)
     }
 
-    fn making(&self) -> PathBuf {
-        self.stage(".making")
+    fn initdb_dir(&self) -> PathBuf {
+        self.stage_dir(".making")
     }
 
     /// Returns the path of the copy of this server that is recovered to a fixed LSN.
-    pub(crate) fn copy(&self) -> PathBuf {
-        self.stage(".copy")
+    pub(crate) fn copy_dir(&self) -> PathBuf {
+        self.stage_dir(".copy")
     }
 
-    fn empty(&self) -> PathBuf {
-        self.stage(".empty")
+    fn empty_dir(&self) -> PathBuf {
+        self.stage_dir(".empty")
     }
 
-    fn at_work(&self) -> PathBuf {
-        self.stage(".converting")
+    fn converting_dir(&self) -> PathBuf {
+        self.stage_dir(".converting")
     }
 
-    fn whole(&self) -> PathBuf {
-        self.stage(".whole")
+    fn converted_dir(&self) -> PathBuf {
+        self.stage_dir(".whole")
     }
 
     /// Returns whether a conversion has started and its result is not installed yet.
     #[must_use]
     pub fn is_begun(&self) -> bool {
-        self.at_work().exists() || self.whole().exists() || self.copy().exists()
+        self.converting_dir().exists() || self.converted_dir().exists() || self.copy_dir().exists()
     }
 
     #[must_use]
-    pub fn progress(&self) -> Progress {
-        let there = |path: &Path| path.join("PG_VERSION").exists();
+    pub fn progress(&self) -> ConversionProgress {
+        let is_data_dir = |path: &Path| path.join("PG_VERSION").exists();
         match () {
-            () if there(&self.data_dir) => Progress::InPlace,
-            () if there(&self.whole()) => Progress::Whole,
-            () if there(&self.empty()) => Progress::Empty,
-            () => Progress::Nothing,
+            () if is_data_dir(&self.data_dir) => ConversionProgress::Installed,
+            () if is_data_dir(&self.converted_dir()) => ConversionProgress::Converted,
+            () if is_data_dir(&self.empty_dir()) => ConversionProgress::Initialized,
+            () => ConversionProgress::NotStarted,
         }
     }
 }
@@ -117,25 +117,25 @@ impl Instance {
     /// running.
     pub async fn begin_successor(&self, successor: &Successor) -> Result<(), PgError> {
         self.clear_successor(successor).await?;
-        let place = successor.making();
+        let dir = successor.initdb_dir();
         let mut initdb = Program::new("initdb")
-            .of(&successor.programs)
+            .with_bin_dir(&successor.bin_dir)
             .arg("--pgdata")
-            .arg(&place)
+            .arg(&dir)
             .arg(format!("--username={}", self.config().superuser))
             // Only `pg_upgrade` connects with this, through a private socket directory. This server's entries replace
             // it afterward.
             .arg("--auth=trust");
-        for argument in self.like_this_server(successor.major).await? {
+        for argument in self.matching_initdb_options(successor.major).await? {
             initdb = initdb.arg(argument);
         }
         self.run(initdb, |_| false).await?;
-        let (instance, empty) = (self.clone(), successor.empty());
-        let placing = tokio::task::spawn_blocking(move || {
-            instance.place_wal(&place)?;
-            rename(&place, &empty)
+        let (instance, empty) = (self.clone(), successor.empty_dir());
+        let task = tokio::task::spawn_blocking(move || {
+            instance.relocate_wal(&dir)?;
+            rename(&dir, &empty)
         });
-        placing.await.map_err(|error| PgError::Process {
+        task.await.map_err(|error| PgError::Process {
             action: "set up the WAL directory of the new data directory".to_owned(),
             source: std::io::Error::other(error),
         })?
@@ -143,13 +143,13 @@ impl Instance {
 
     /// Returns the `initdb` options that match this server's encoding, locale, checksums and segment size, as
     /// `pg_upgrade` requires.
-    pub async fn like_this_server(&self, major: u32) -> Result<Vec<String>, PgError> {
-        let session = self.session(&[], WITHIN).await?;
+    pub async fn matching_initdb_options(&self, major: u32) -> Result<Vec<String>, PgError> {
+        let session = self.session(&[], SQL_TIMEOUT).await?;
         // The name of the locale column differs between versions.
         let sql = "SELECT pg_encoding_to_char(encoding), datcollate, datctype, to_jsonb(d) ->> 'datlocprovider', \
                    coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale') \
                    FROM pg_database d WHERE datname = 'template0'";
-        let rows = session.rows(DOING, sql, WITHIN).await?;
+        let rows = session.rows(ACTION, sql, SQL_TIMEOUT).await?;
         let mut row = rows.into_iter().next().unwrap_or_default().into_iter();
         let mut next = || row.next().flatten();
         let (encoding, collate, ctype, provider, locale) = (next(), next(), next(), next(), next());
@@ -161,7 +161,7 @@ impl Instance {
         .into_iter()
         .filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
         .collect();
-        if major >= PROVIDERS {
+        if major >= LOCALE_PROVIDER_VERSION {
             let (provider, option) = match provider.as_deref() {
                 Some("i") => ("icu", "icu-locale"),
                 Some("b") => ("builtin", "builtin-locale"),
@@ -177,7 +177,7 @@ impl Instance {
         let control = self.existing_control()?;
         match control.file.checksums {
             true => options.push("--data-checksums".to_owned()),
-            false if major >= CHECKSUMS_BY_THEMSELVES => options.push("--no-data-checksums".to_owned()),
+            false if major >= DEFAULT_CHECKSUMS_VERSION => options.push("--no-data-checksums".to_owned()),
             false => {}
         }
         options.push(format!("--wal-segsize={}", control.segment_size >> 20));
@@ -191,27 +191,27 @@ impl Instance {
     /// Returns [`PgError::Program`] with the problems that it found.
     pub async fn check_successor(&self, successor: &Successor) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
-        self.pg_upgrade(successor, data_dir, &successor.empty(), &["--check"])
+        self.pg_upgrade(successor, data_dir, &successor.empty_dir(), &["--check"])
             .await
     }
 
     /// Converts the copy of this server's data, while this server keeps running.
     pub async fn convert_copy(&self, successor: &Successor) -> Result<(), PgError> {
-        let place = successor.at_work();
-        rename(&successor.empty(), &place)?;
-        self.pg_upgrade(successor, &successor.copy(), &place, &[]).await?;
-        self.settle_converted_tablespaces(&place, successor.major)?;
+        let dir = successor.converting_dir();
+        rename(&successor.empty_dir(), &dir)?;
+        self.pg_upgrade(successor, &successor.copy_dir(), &dir, &[]).await?;
+        self.install_converted_tablespaces(&dir, successor.major)?;
         self.finish_conversion(successor)?;
         // The copy is no longer needed.
         self.remove_tablespaces_of_copy()?;
-        remove_tree(&successor.copy())
+        remove_tree(&successor.copy_dir())
     }
 
     fn finish_conversion(&self, successor: &Successor) -> Result<(), PgError> {
-        let place = successor.at_work();
-        self.hand_configuration_on(&place)?;
-        durable_file::remove(&place.join(REMOVES_THE_OLD_DATA))?;
-        rename(&place, &successor.whole())
+        let dir = successor.converting_dir();
+        self.copy_configuration_to(&dir)?;
+        durable_file::remove(&dir.join(DELETE_OLD_SCRIPT))?;
+        rename(&dir, &successor.converted_dir())
     }
 
     /// Converts this server's data directory with `pg_upgrade`. The server must have been shut down cleanly.
@@ -220,7 +220,7 @@ impl Instance {
     ///
     /// After a failure, this server's data directory is unchanged, or set aside if files were already moved.
     pub async fn convert(&self, successor: &Successor) -> Result<(), PgError> {
-        self.wait_exit(ENDED_WITHIN).await?;
+        self.wait_exit(EXIT_TIMEOUT).await?;
         let claim = self.claim("upgrade the database", "pg_upgrade")?;
         let state = self.existing_control()?.file.state;
         if state != ControlState::ShutDown {
@@ -233,17 +233,17 @@ impl Instance {
         // A postmaster that is killed after its shutdown checkpoint leaves this file. pg_upgrade would then test the
         // server through libpq's default socket directory, and fail.
         durable_file::remove(&data_dir.join("postmaster.pid"))?;
-        let place = successor.at_work();
-        rename(&successor.empty(), &place)?;
-        if successor.transfer == Transfer::Swap {
-            durable_file::replace(&data_dir.join(MOVES), "", 0o600)?;
+        let dir = successor.converting_dir();
+        rename(&successor.empty_dir(), &dir)?;
+        if successor.transfer == TransferMode::Swap {
+            durable_file::replace(&data_dir.join(SWAP_MARKER), "", 0o600)?;
         }
-        let done = self.pg_upgrade(successor, data_dir, &place, &[]).await;
+        let done = self.pg_upgrade(successor, data_dir, &dir, &[]).await;
         if let Err(error) = done {
             // `pg_upgrade` may have been killed while it was running this server.
-            self.end_remains()?;
+            self.kill_leftover_processes()?;
             drop(claim);
-            self.take_files_back(successor)?;
+            self.recover_old_data_dir(successor)?;
             return Err(error);
         }
         self.finish_conversion(successor)
@@ -251,13 +251,13 @@ impl Instance {
 
     /// Moves the converted directory to its final path. From then on this server must not start on shared files, so its
     /// control file is renamed permanently.
-    pub fn hand_over_to(&self, successor: &Successor) -> Result<(), PgError> {
+    pub fn install_successor(&self, successor: &Successor) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
-        let control = data_dir.join(OUT_OF_THE_WAY);
+        let control = data_dir.join(RENAMED_CONTROL_FILE);
         if control.exists() {
-            rename(&control, &data_dir.join(SHARED))?;
+            rename(&control, &data_dir.join(SHARED_CONTROL_FILE))?;
         }
-        rename(&successor.whole(), &successor.data_dir)
+        rename(&successor.converted_dir(), &successor.data_dir)
     }
 
     /// Removes the leftovers of an attempt, and makes this server's data directory usable again if possible.
@@ -267,31 +267,31 @@ impl Instance {
     /// Fails if processes that an earlier agent started do not exit, or on an I/O error.
     pub async fn clear_successor(&self, successor: &Successor) -> Result<(), PgError> {
         let (instance, successor) = (self.clone(), successor.clone());
-        let clearing = tokio::task::spawn_blocking(move || {
-            let places = [
-                successor.making(),
-                successor.empty(),
-                successor.at_work(),
-                successor.whole(),
-                successor.copy(),
+        let task = tokio::task::spawn_blocking(move || {
+            let dirs = [
+                successor.initdb_dir(),
+                successor.empty_dir(),
+                successor.converting_dir(),
+                successor.converted_dir(),
+                successor.copy_dir(),
             ];
-            let places: Vec<PathBuf> = places.into_iter().filter(|place| place.exists()).collect();
-            for place in &places {
+            let dirs: Vec<PathBuf> = dirs.into_iter().filter(|dir| dir.exists()).collect();
+            for dir in &dirs {
                 // Identify the processes by this directory, not by the new agent's record of its server.
-                let killer = TreeKiller::of("pg_upgrade", &instance.config().node_name, place, place);
-                killer.kill(WITHIN).map_err(|failed| PgError::Unusable {
-                    path: place.clone(),
+                let killer = TreeKiller::for_server("pg_upgrade", &instance.config().node_name, dir, dir);
+                killer.kill(SQL_TIMEOUT).map_err(|failed| PgError::Unusable {
+                    path: dir.clone(),
                     why: failed.to_string(),
                 })?;
             }
-            instance.take_files_back(&successor)?;
-            for place in places.iter().filter(|place| place.exists()) {
-                instance.remove_tablespaces_of(place, successor.major)?;
-                remove_tree(place)?;
+            instance.recover_old_data_dir(&successor)?;
+            for dir in dirs.iter().filter(|dir| dir.exists()) {
+                instance.remove_tablespaces_of(dir, successor.major)?;
+                remove_tree(dir)?;
             }
             instance.remove_tablespaces_of_copy()
         });
-        clearing.await.map_err(|error| PgError::Process {
+        task.await.map_err(|error| PgError::Process {
             action: "remove leftover upgrade files".to_owned(),
             source: std::io::Error::other(error),
         })?
@@ -299,16 +299,16 @@ impl Instance {
 
     /// Removes the files of an aborted upgrade. If the old data directory shared files with the new server, it is
     /// unusable and is set aside.
-    pub async fn give_successor_up(&self, successor: &Successor) -> Result<(), PgError> {
+    pub async fn discard_successor(&self, successor: &Successor) -> Result<(), PgError> {
         self.clear_successor(successor).await?;
         self.remove_tablespaces_of(&successor.data_dir, successor.major)?;
-        if self.config().data_dir.join(SHARED).exists() {
+        if self.config().data_dir.join(SHARED_CONTROL_FILE).exists() {
             let why = format!(
                 "PostgreSQL {} has modified files that pg_upgrade linked or moved from this data directory",
                 successor.major
             );
-            let place = self.set_data_aside(&why)?;
-            tracing::info!(place = %place.display(), why, "the old data directory was set aside; this node will be reinitialized");
+            let dir = self.set_data_aside(&why)?;
+            tracing::info!(place = %dir.display(), why, "the old data directory was set aside; this node will be reinitialized");
         }
         Ok(())
     }
@@ -318,37 +318,37 @@ impl Instance {
     ///
     /// If `--swap` has moved files, the old data directory is incomplete and is set aside instead. The node then counts
     /// as having an empty disk, and another one takes over.
-    fn take_files_back(&self, successor: &Successor) -> Result<(), PgError> {
+    fn recover_old_data_dir(&self, successor: &Successor) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
-        let (control, aside) = (data_dir.join("global/pg_control"), data_dir.join(OUT_OF_THE_WAY));
-        let moves = data_dir.join(MOVES);
-        match aside.exists() && !control.exists() {
-            true if moves.exists() => {
-                let made = [successor.at_work(), successor.whole()];
-                if let Some(made) = made.iter().find(|made| made.exists()) {
-                    rename(made, &data_dir.join(MOVED))?;
+        let (control, renamed_control) = (data_dir.join("global/pg_control"), data_dir.join(RENAMED_CONTROL_FILE));
+        let swap_marker = data_dir.join(SWAP_MARKER);
+        match renamed_control.exists() && !control.exists() {
+            true if swap_marker.exists() => {
+                let partial = [successor.converting_dir(), successor.converted_dir()];
+                if let Some(partial) = partial.iter().find(|partial| partial.exists()) {
+                    rename(partial, &data_dir.join(MOVED_FILES_DIR))?;
                 }
-                self.keep_tablespaces_of(successor.major, &format!(".{MOVED}"))?;
+                self.set_aside_tablespaces_of(successor.major, &format!(".{MOVED_FILES_DIR}"))?;
                 let why = format!(
-                    "pg_upgrade --swap did not finish; the moved files are in {MOVED}, and in \
+                    "pg_upgrade --swap did not finish; the moved files are in {MOVED_FILES_DIR}, and in \
                      tablespace directories with that suffix"
                 );
-                let place = self.set_data_aside(&why)?;
-                tracing::warn!(place = %place.display(), why, "the old data directory was set aside; a standby will take over");
+                let dir = self.set_data_aside(&why)?;
+                tracing::warn!(place = %dir.display(), why, "the old data directory was set aside; a standby will take over");
                 return Ok(());
             }
-            true => rename(&aside, &control)?,
+            true => rename(&renamed_control, &control)?,
             false => {}
         }
-        durable_file::remove(&moves)
+        durable_file::remove(&swap_marker)
     }
 
     /// Updates the extensions and analyzes the databases, which `pg_upgrade` leaves to be done on the running new
     /// server.
     pub async fn finish_successor(&self, successor: &Successor, port: u16) -> Result<(), PgError> {
-        let reaches = |program: Program| {
+        let with_connection = |program: Program| {
             program
-                .of(&successor.programs)
+                .with_bin_dir(&successor.bin_dir)
                 .arg(format!("--host={}", self.config().socket_dir.display()))
                 .arg(format!("--port={port}"))
                 .arg(format!("--username={}", self.config().superuser))
@@ -356,15 +356,15 @@ impl Instance {
                 // This name is exempt from the event triggers that freeze the schema.
                 .env("PGAPPNAME", "pgctl-upgrade".to_owned())
         };
-        let extensions = successor.data_dir.join(EXTENSIONS);
+        let extensions = successor.data_dir.join(UPDATE_EXTENSIONS_SCRIPT);
         if extensions.exists() {
-            let psql = reaches(Program::new("psql"))
+            let psql = with_connection(Program::new("psql"))
                 .arg("--no-psqlrc")
                 .arg("--dbname=template1");
             self.run(psql.arg("--file").arg(&extensions), |_| false).await?;
             durable_file::remove(&extensions)?;
         }
-        let vacuumdb = reaches(Program::new("vacuumdb"))
+        let vacuumdb = with_connection(Program::new("vacuumdb"))
             .arg("--all")
             .arg("--analyze-in-stages");
         self.run(vacuumdb, |_| false).await.map(drop)
@@ -374,8 +374,8 @@ impl Instance {
         &self,
         successor: &Successor,
         old: &Path,
-        place: &Path,
-        more: &[&str],
+        dir: &Path,
+        extra_arguments: &[&str],
     ) -> Result<(), PgError> {
         let jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let config = self.config();
@@ -391,16 +391,16 @@ impl Instance {
             false => limits,
         };
         let mut program = Program::new("pg_upgrade")
-            .of(&successor.programs)
-            .within(place)
+            .with_bin_dir(&successor.bin_dir)
+            .with_working_dir(dir)
             .arg("--old-bindir")
             .arg(self.binaries().dir())
             .arg("--new-bindir")
-            .arg(&successor.programs)
+            .arg(&successor.bin_dir)
             .arg("--old-datadir")
             .arg(old)
             .arg("--new-datadir")
-            .arg(place)
+            .arg(dir)
             .arg(format!("--old-options={OLD_OPTIONS}"))
             .arg(format!("--new-options={limits}"))
             .arg(format!("--old-port={}", config.port))
@@ -408,10 +408,10 @@ impl Instance {
             .arg(format!("--new-port={}", config.port ^ 1))
             .arg(format!("--username={}", config.superuser))
             .arg(format!("--jobs={jobs}"));
-        if successor.transfer != Transfer::Copy {
+        if successor.transfer != TransferMode::Copy {
             program = program.arg(format!("--{}", successor.transfer.name()));
         }
-        for argument in more {
+        for argument in extra_arguments {
             program = program.arg(*argument);
         }
         match self.run(program, |_| false).await {
@@ -419,20 +419,20 @@ impl Instance {
             Err(PgError::Program {
                 program,
                 status,
-                said,
+                output,
                 log,
                 ..
             }) => Err(PgError::Program {
                 program,
                 status,
-                advice: match said.contains(NOT_ON_THIS_DISK) {
+                advice: match output.contains(UNSUPPORTED_TRANSFER_MESSAGE) {
                     true => {
                         "the file system does not support this transfer mode; run \"pgctl upgrade \
                          abort\", then start again with --pg-upgrade=copy"
                     }
                     false => "fix the reported problem in the old cluster; nothing was changed",
                 },
-                said: format!("{said}{}", lists(place)),
+                output: format!("{output}{}", report_details(dir)),
                 log,
             }),
             Err(error) => Err(error),
@@ -441,35 +441,35 @@ impl Instance {
 }
 
 /// Collects the details of a failure from the files that `pg_upgrade` has written.
-fn lists(place: &Path) -> String {
-    let entries = |folder: PathBuf| {
-        let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn report_details(dir: &Path) -> String {
+    let entries = |parent: PathBuf| {
+        let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
         entries.map(|entry| entry.path())
     };
     // Each run has a directory named after its start time.
-    let Some(newest) = entries(place.join("pg_upgrade_output.d")).max() else {
+    let Some(newest) = entries(dir.join("pg_upgrade_output.d")).max() else {
         return String::new();
     };
-    let mut told = String::new();
+    let mut details = String::new();
     // A failure to restore the schema is explained only in the log of that database.
     for log in entries(newest.join("log")) {
         let text = os_account::read_log(&log, 0).unwrap_or_default();
         let errors = text.lines().filter(|line| {
             line.starts_with("pg_restore: error:") || line.starts_with("pg_restore: from TOC")
         });
-        for line in errors.take(FOUND) {
-            told.push_str(" | ");
-            told.push_str(line.trim());
+        for line in errors.take(MAX_REPORT_LINES) {
+            details.push_str(" | ");
+            details.push_str(line.trim());
         }
     }
-    for list in entries(newest).filter(|path| path.extension().is_some_and(|ending| ending == "txt")) {
+    for list in entries(newest).filter(|path| path.extension().is_some_and(|suffix| suffix == "txt")) {
         let text = os_account::read_log(&list, 0).unwrap_or_default();
-        for line in text.lines().filter(|line| !line.trim().is_empty()).take(FOUND) {
-            told.push_str(" | ");
-            told.push_str(line.trim());
+        for line in text.lines().filter(|line| !line.trim().is_empty()).take(MAX_REPORT_LINES) {
+            details.push_str(" | ");
+            details.push_str(line.trim());
         }
     }
-    told
+    details
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), PgError> {

@@ -1,17 +1,17 @@
 //! Starts a temporary server of the new version with this server's configuration, and loads the schema into it.
 
 use crate::configuration::conf_text::{quote_setting, sql_literal};
-use crate::configuration::external_config::{portable_settings, taken_over};
-use crate::data_directory::aside::remove_tree;
+use crate::configuration::external_config::{portable_settings, render_imported};
+use crate::data_directory::set_aside::remove_tree;
 use crate::data_directory::durable_file;
-use crate::major_upgrade::predecessor::{operator_files, write_operator_file};
+use crate::major_upgrade::inherit_config::{operator_files, write_operator_file};
 use crate::processes::program::Program;
 use crate::{Instance, PgError, Successor, TreeKiller};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-const KILL_WITHIN: Duration = Duration::from_secs(15);
+const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The temporary server must not be reachable, archive, or compete for the memory of the real one.
 const ISOLATION: [(&str, &str); 12] = [
     ("listen_addresses", ""),
@@ -40,73 +40,73 @@ impl Instance {
              AND pg_has_role(r.oid, p.oid, 'MEMBER'))",
             sql_literal(role)
         );
-        let within = std::time::Duration::from_secs(10);
-        let session = self.session(&[], within).await?;
-        Ok(session.text("check a role", &sql, within).await?.as_deref() == Some("1"))
+        let timeout = std::time::Duration::from_secs(10);
+        let session = self.session(&[], timeout).await?;
+        Ok(session.text("check a role", &sql, timeout).await?.as_deref() == Some("1"))
     }
 
-    /// Returns the errors that the upgrade would encounter. `least` has the minimum values of the parameters that it
+    /// Returns the errors that the upgrade would encounter. `minimums` has the minimum values of the parameters that it
     /// raises.
     pub async fn rehearse(
         &self,
         successor: &Successor,
-        least: &BTreeMap<String, u64>,
+        minimums: &BTreeMap<String, u64>,
     ) -> Result<Vec<String>, PgError> {
-        let place = successor.stage(".rehearsal");
-        self.remove_rehearsal(&place).await?;
-        let found = match self.rehearse_in(successor, &place, least).await {
-            Err(PgError::Program { program, said, .. }) => {
-                let log = os_account::read_log(place.join("server.log"), 0).unwrap_or_default();
+        let temp_dir = successor.stage_dir(".rehearsal");
+        self.remove_rehearsal(&temp_dir).await?;
+        let found = match self.rehearse_in(successor, &temp_dir, minimums).await {
+            Err(PgError::Program { program, output, .. }) => {
+                let log = os_account::read_log(temp_dir.join("server.log"), 0).unwrap_or_default();
                 let fatal = log
                     .lines()
                     .rev()
                     .find_map(|line| Some(line.split_once("FATAL:  ")?.1));
-                Ok(vec![format!("{program}: {}", fatal.unwrap_or(&said))])
+                Ok(vec![format!("{program}: {}", fatal.unwrap_or(&output))])
             }
             found => found,
         };
-        self.remove_rehearsal(&place).await?;
+        self.remove_rehearsal(&temp_dir).await?;
         found
     }
 
     async fn rehearse_in(
         &self,
         successor: &Successor,
-        place: &Path,
-        least: &BTreeMap<String, u64>,
+        temp_dir: &Path,
+        minimums: &BTreeMap<String, u64>,
     ) -> Result<Vec<String>, PgError> {
         let config = self.config();
-        let new = |name| Program::new(name).of(&successor.programs);
+        let new_program = |name| Program::new(name).with_bin_dir(&successor.bin_dir);
         let user = format!("--username={}", config.superuser);
-        let initdb = new("initdb")
+        let initdb = new_program("initdb")
             .arg("--pgdata")
-            .arg(place)
+            .arg(temp_dir)
             .arg(&user)
             .arg("--auth=trust")
             .arg("--no-sync");
-        let options = self.like_this_server(successor.major).await?;
+        let options = self.matching_initdb_options(successor.major).await?;
         self.run(options.iter().fold(initdb, Program::arg), |_| false)
             .await?;
 
-        let mut known = BTreeSet::new();
+        let mut known_parameters = BTreeSet::new();
         let describe = |line: &str| {
-            known.extend(line.split('\t').next().map(str::to_ascii_lowercase));
+            known_parameters.extend(line.split('\t').next().map(str::to_ascii_lowercase));
             true
         };
-        self.run(new("postgres").arg("--describe-config"), describe)
+        self.run(new_program("postgres").arg("--describe-config"), describe)
             .await?;
-        let (directory, least) = (place.to_owned(), least.clone());
-        self.off_thread(move |instance| instance.configure_rehearsal(&directory, &known, &least))
+        let (directory, minimums) = (temp_dir.to_owned(), minimums.clone());
+        self.run_blocking(move |instance| instance.configure_rehearsal(&directory, &known_parameters, &minimums))
             .await?;
-        let start = new("pg_ctl")
+        let start = new_program("pg_ctl")
             .arg("start")
             .arg("--wait")
             .arg("--pgdata")
-            .arg(place);
-        self.run(start.arg("--log").arg(place.join("server.log")), |_| false)
+            .arg(temp_dir);
+        self.run(start.arg("--log").arg(temp_dir.join("server.log")), |_| false)
             .await?;
 
-        let script = place.join("schema.sql");
+        let script = temp_dir.join("schema.sql");
         let dump = [
             "--schema-only",
             "--no-subscriptions",
@@ -117,7 +117,7 @@ impl Instance {
         ];
         let dump = dump
             .into_iter()
-            .fold(new("pg_dumpall"), Program::arg)
+            .fold(new_program("pg_dumpall"), Program::arg)
             .arg(&script);
         let dump = dump
             .arg("--host")
@@ -133,7 +133,7 @@ impl Instance {
             &user,
             "--file",
         ];
-        let load = load.into_iter().fold(new("psql"), Program::arg).arg(&script);
+        let load = load.into_iter().fold(new_program("psql"), Program::arg).arg(&script);
         let exists = format!("role \"{}\" already exists", config.superuser);
         let mut errors = Vec::new();
         let collect = |line: &str| {
@@ -141,7 +141,7 @@ impl Instance {
             errors.extend(error.filter(|error| **error != exists).map(str::to_owned));
             false
         };
-        self.run(load.arg("--host").arg(place), collect).await?;
+        self.run(load.arg("--host").arg(temp_dir), collect).await?;
         Ok(errors)
     }
 
@@ -149,17 +149,17 @@ impl Instance {
     /// omitted.
     fn configure_rehearsal(
         &self,
-        place: &Path,
-        known: &BTreeSet<String>,
-        least: &BTreeMap<String, u64>,
+        temp_dir: &Path,
+        known_parameters: &BTreeSet<String>,
+        minimums: &BTreeMap<String, u64>,
     ) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         for (name, content) in operator_files(data_dir)? {
-            write_operator_file(data_dir, place, &name, &content)?;
+            write_operator_file(data_dir, temp_dir, &name, &content)?;
         }
         let main = data_dir.join("postgresql.conf");
         let mut settings = portable_settings(&main);
-        let managed = self.last_conf().map(|conf| self.operators(&conf).parameters);
+        let managed = self.last_conf().map(|conf| self.operator_settings(&conf).parameters);
         settings.extend(
             managed
                 .into_iter()
@@ -168,33 +168,33 @@ impl Instance {
         );
         settings.extend(portable_settings(&data_dir.join("postgresql.auto.conf")));
         settings.extend(
-            least
+            minimums
                 .iter()
                 .map(|(name, value)| (name.clone(), value.to_string())),
         );
-        settings.retain(|name, _| known.contains(name) || name.contains('.'));
+        settings.retain(|name, _| known_parameters.contains(name) || name.contains('.'));
         settings.extend(ISOLATION.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        let sockets = quote_setting(&place.display().to_string());
+        let sockets = quote_setting(&temp_dir.display().to_string());
         let text = format!(
             "{}unix_socket_directories = {sockets}\n",
-            taken_over(&main, &settings)
+            render_imported(&main, &settings)
         );
-        durable_file::replace(&place.join("postgresql.conf"), text, 0o600).map(drop)
+        durable_file::replace(&temp_dir.join("postgresql.conf"), text, 0o600).map(drop)
     }
 
     /// Kills the temporary server and removes its directory, including the leftovers of an interrupted rehearsal.
-    async fn remove_rehearsal(&self, place: &Path) -> Result<(), PgError> {
-        let place = place.to_owned();
-        self.off_thread(move |instance| {
-            if !place.exists() {
+    async fn remove_rehearsal(&self, temp_dir: &Path) -> Result<(), PgError> {
+        let temp_dir = temp_dir.to_owned();
+        self.run_blocking(move |instance| {
+            if !temp_dir.exists() {
                 return Ok(());
             }
-            let killer = TreeKiller::of("rehearsal", &instance.config().node_name, &place, &place);
-            killer.kill(KILL_WITHIN).map_err(|failed| PgError::Unusable {
-                path: place.clone(),
+            let killer = TreeKiller::for_server("rehearsal", &instance.config().node_name, &temp_dir, &temp_dir);
+            killer.kill(KILL_TIMEOUT).map_err(|failed| PgError::Unusable {
+                path: temp_dir.clone(),
                 why: failed.to_string(),
             })?;
-            remove_tree(&place)
+            remove_tree(&temp_dir)
         })
         .await
     }

@@ -26,26 +26,26 @@ impl Account {
     /// This is the agent's own user, unless the agent is root, as which PostgreSQL refuses to run. Then it is the
     /// configured user, else `postgres`, else the owner of the data directory.
     pub fn resolve(config: &InstanceConfig) -> Result<Account, PgError> {
-        let wrong = |why: String| PgError::Setting {
+        let invalid = |why: String| PgError::Setting {
             name: "os_user".to_owned(),
             why,
         };
-        let own = Uid::effective();
+        let agent_uid = Uid::effective();
         let user = match &config.os_user {
             Some(name) => lookup_name(name).ok_or_else(|| {
-                wrong(format!(
+                invalid(format!(
                     "operating system user \"{name}\" does not exist; create it with useradd"
                 ))
             })?,
-            None if !own.is_root() => lookup_uid(own).ok_or_else(|| {
-                wrong(format!(
-                    "the agent's user id {own} has no name in the user database"
+            None if !agent_uid.is_root() => lookup_uid(agent_uid).ok_or_else(|| {
+                invalid(format!(
+                    "the agent's user id {agent_uid} has no name in the user database"
                 ))
             })?,
             None => lookup_name("postgres")
                 .or_else(|| owner(&config.data_dir))
                 .ok_or_else(|| {
-                    wrong(
+                    invalid(
                         "the agent runs as root and user \"postgres\" does not exist; specify the user \
                          that runs PostgreSQL"
                             .to_owned(),
@@ -53,19 +53,19 @@ impl Account {
                 })?,
         };
         if user.uid.is_root() {
-            return Err(wrong(
+            return Err(invalid(
                 "PostgreSQL cannot run as root; specify another user".to_owned(),
             ));
         }
-        if !own.is_root() && user.uid != own {
-            return Err(wrong(format!(
-                "the agent runs as user id {own} and cannot start a server as \"{}\"; run it as that user or as root",
+        if !agent_uid.is_root() && user.uid != agent_uid {
+            return Err(invalid(format!(
+                "the agent runs as user id {agent_uid} and cannot start a server as \"{}\"; run it as that user or as root",
                 user.name
             )));
         }
-        os_account::register(&user).map_err(|error| wrong(error.to_string()))?;
+        os_account::register(&user).map_err(|error| invalid(error.to_string()))?;
         let c_name =
-            CString::new(user.name.as_str()).map_err(|_| wrong("the name contains a NUL byte".to_owned()))?;
+            CString::new(user.name.as_str()).map_err(|_| invalid("the name contains a NUL byte".to_owned()))?;
         let groups = getgrouplist(&c_name, user.gid).unwrap_or_else(|_| vec![user.gid]);
         Ok(Account {
             uid: user.uid,
@@ -78,24 +78,24 @@ impl Account {
     }
 
     /// [`os_account::command`] with this user's login variables.
-    pub fn command(&self, program: &Path, before: impl FnOnce(&mut Command)) -> Command {
+    pub fn command(&self, program: &Path, configure: impl FnOnce(&mut Command)) -> Command {
         os_account::command(program, |command| {
             command
                 .env("HOME", &self.home)
                 .env("USER", &self.name)
                 .env("LOGNAME", &self.name);
-            before(command);
+            configure(command);
         })
     }
 
     /// Returns whether this user may traverse a directory with this owner and mode and, with `write`, also create files
     /// in it.
-    pub fn may_enter(&self, folder: &std::fs::Metadata, write: bool) -> bool {
+    pub fn may_enter(&self, dir: &std::fs::Metadata, write: bool) -> bool {
         let wanted = if write { 0o3 } else { 0o1 };
-        let mode = folder.mode();
-        let granted = if folder.uid() == self.uid.as_raw() {
+        let mode = dir.mode();
+        let granted = if dir.uid() == self.uid.as_raw() {
             mode >> 6
-        } else if self.groups.iter().any(|group| group.as_raw() == folder.gid()) {
+        } else if self.groups.iter().any(|group| group.as_raw() == dir.gid()) {
             mode >> 3
         } else {
             mode

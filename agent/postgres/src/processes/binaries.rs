@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 /// The supported major versions.
-pub const SUPPORTED: std::ops::RangeInclusive<u32> = agent_core::pg::SUPPORTED_VERSIONS;
+pub const SUPPORTED_MAJORS: std::ops::RangeInclusive<u32> = agent_core::pg::SUPPORTED_VERSIONS;
 
 /// Where distributions install the binaries, as `ROOT/<major version>/LEAF`.
-const PLACES: [(&str, &str); 3] = [
+const INSTALL_ROOTS: [(&str, &str); 3] = [
     ("/usr/lib/postgresql", "bin"),
     ("/usr/lib64/pgsql", "bin"),
     ("/opt/pgsql", "bin"),
@@ -31,7 +31,7 @@ impl Binaries {
             .iter()
             .filter_map(|dir| Binaries::inspect(dir))
             .collect();
-        let is_supported = |binaries: &Binaries| SUPPORTED.contains(&binaries.major());
+        let is_supported = |binaries: &Binaries| SUPPORTED_MAJORS.contains(&binaries.major());
         if let Some(only) = found.first().filter(|_| !found.iter().any(is_supported)) {
             return Err(PgError::UnsupportedVersion {
                 bin_dir: only.dir.clone(),
@@ -52,9 +52,9 @@ impl Binaries {
                 programs: other.major(),
             }),
             (None, _, _) => {
-                let looked: Vec<String> = candidates.iter().map(|dir| dir.display().to_string()).collect();
+                let searched: Vec<String> = candidates.iter().map(|dir| dir.display().to_string()).collect();
                 Err(PgError::NoBinaries {
-                    looked: looked.join(", "),
+                    searched: searched.join(", "),
                 })
             }
         }
@@ -99,16 +99,16 @@ impl Binaries {
 /// # Errors
 ///
 /// Fails if there is none, or if `dir` has another version.
-pub fn find_programs(dir: Option<&Path>, major: u32) -> Result<PathBuf, PgError> {
-    let looked = dir.map_or_else(candidates, |dir| vec![dir.to_owned()]);
-    let found = looked.iter().filter_map(|dir| Binaries::inspect(dir));
+pub fn find_binaries(dir: Option<&Path>, major: u32) -> Result<PathBuf, PgError> {
+    let searched = dir.map_or_else(candidates, |dir| vec![dir.to_owned()]);
+    let found = searched.iter().filter_map(|dir| Binaries::inspect(dir));
     let newest = found
         .filter(|found| found.major() == major)
         .max_by_key(|found| found.version_num);
     newest.map(|found| found.dir).ok_or_else(|| {
-        let looked: Vec<String> = looked.iter().map(|dir| dir.display().to_string()).collect();
+        let searched: Vec<String> = searched.iter().map(|dir| dir.display().to_string()).collect();
         PgError::NoBinaries {
-            looked: format!("{} for version {major}", looked.join(", ")),
+            searched: format!("{} for version {major}", searched.join(", ")),
         }
     })
 }
@@ -124,7 +124,7 @@ pub(crate) fn data_version(data_dir: &Path) -> Option<u32> {
 
 fn candidates() -> Vec<PathBuf> {
     let mut dirs = Vec::new();
-    for (root, leaf) in PLACES {
+    for (root, leaf) in INSTALL_ROOTS {
         let versions = std::fs::read_dir(root).into_iter().flatten().flatten();
         dirs.extend(versions.map(|version| version.path().join(leaf)));
     }
@@ -133,7 +133,7 @@ fn candidates() -> Vec<PathBuf> {
     dirs.extend(packaged.map(|entry| entry.path().join("bin")));
     dirs.push(PathBuf::from("/usr/local/pgsql/bin"));
     if let Some(path) = std::env::var_os("PATH") {
-        dirs.extend(std::env::split_paths(&path).filter_map(|dir| behind_links(&dir)));
+        dirs.extend(std::env::split_paths(&path).filter_map(|dir| real_bin_dir(&dir)));
     }
     dirs.retain(|dir| dir.join("postgres").is_file());
     dirs.sort();
@@ -142,14 +142,14 @@ fn candidates() -> Vec<PathBuf> {
 }
 
 /// Resolves symbolic links to the `postgres` in `dir`. Often only some binaries are linked into `/usr/local/bin`.
-fn behind_links(dir: &Path) -> Option<PathBuf> {
+fn real_bin_dir(dir: &Path) -> Option<PathBuf> {
     let program = dir.join("postgres").canonicalize().ok()?;
     program.parent().map(Path::to_owned)
 }
 
 /// Parses `postgres (PostgreSQL) 15.18 (Debian 15.18-1)`. A prerelease such as `19rc1` has minor version 0.
-fn parse_version(said: &str) -> Option<u32> {
-    let number = said
+fn parse_version(output: &str) -> Option<u32> {
+    let number = output
         .strip_prefix("postgres (PostgreSQL) ")?
         .split_whitespace()
         .next()?;
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_the_server_says_of_its_version() {
+    fn parses_version_output() {
         assert_eq!(
             parse_version("postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"),
             Some(150_018)
@@ -177,17 +177,17 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_the_server_leads_to_all_of_its_programs() {
-        let [programs, links] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-        let real = programs.path().canonicalize().expect("it is there");
+    fn resolves_symlink_to_the_real_bin_dir() {
+        let [bin_dir, links] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let real = bin_dir.path().canonicalize().expect("it is there");
         std::fs::write(real.join("postgres"), "").expect("writable");
         std::os::unix::fs::symlink(real.join("postgres"), links.path().join("postgres")).expect("a link");
-        assert_eq!(behind_links(links.path()), Some(real));
-        assert_eq!(behind_links(Path::new("/nowhere")), None);
+        assert_eq!(real_bin_dir(links.path()), Some(real));
+        assert_eq!(real_bin_dir(Path::new("/nowhere")), None);
     }
 
     #[test]
-    fn names_the_folders_it_looked_into() {
+    fn error_lists_the_searched_directories() {
         let empty = tempfile::tempdir().expect("a directory");
         let error = Binaries::find(Some(empty.path()), Path::new("/nowhere")).expect_err("no programs");
         assert!(

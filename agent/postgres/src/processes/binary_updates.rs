@@ -7,49 +7,49 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The inode, size and modification time of a file.
-type Stamp = (u64, u64, i64);
+type FileStamp = (u64, u64, i64);
 
 /// The last seen version of the binaries on disk.
 #[derive(Debug, Default)]
-pub(crate) struct Installed(Mutex<Option<(Stamp, u32)>>);
+pub(crate) struct InstalledVersion(Mutex<Option<(FileStamp, u32)>>);
 
-impl Installed {
-    fn known(&self) -> MutexGuard<'_, Option<(Stamp, u32)>> {
+impl InstalledVersion {
+    fn lock(&self) -> MutexGuard<'_, Option<(FileStamp, u32)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs the binary to read its version, if the file has changed.
-    fn look(&self, dir: &Path) {
+    fn refresh(&self, dir: &Path) {
         let Ok(file) = std::fs::metadata(dir.join("postgres")) else {
             // The file can be missing during a package upgrade.
             return;
         };
         let stamp = (file.ino(), file.size(), file.mtime());
-        if self.known().is_some_and(|(last, _)| last == stamp) {
+        if self.lock().is_some_and(|(last, _)| last == stamp) {
             return;
         }
         if let Some(found) = Binaries::inspect(dir) {
-            *self.known() = Some((stamp, found.version_num()));
+            *self.lock() = Some((stamp, found.version_num()));
         }
     }
 }
 
 impl Instance {
-    /// Describes the version that a server of version `runs` would have after a restart. Returns `None` if it is the
+    /// Describes the version that a server of version `running_version` would have after a restart. Returns `None` if it is the
     /// same.
-    pub(crate) fn newer_programs(&self, runs: u32) -> Option<String> {
+    pub(crate) fn pending_binary_version(&self, running_version: u32) -> Option<String> {
         let instance = self.clone();
         // Refresh in the background for the next observation, so that this one does not wait for a disk.
         tokio::spawn(async move {
-            let looking = instance.clone();
+            let task_instance = instance.clone();
             let dir = instance.binaries().dir().to_owned();
             instance
-                .on_disk(move || looking.memory().installed.look(&dir))
+                .with_disk_timeout(move || task_instance.memory().installed.refresh(&dir))
                 .await;
         });
-        let (_, installed) = (*self.memory().installed.known())?;
-        let same_major = installed / 10_000 == runs / 10_000;
-        (same_major && installed != runs)
+        let (_, installed) = (*self.memory().installed.lock())?;
+        let same_major = installed / 10_000 == running_version / 10_000;
+        (same_major && installed != running_version)
             .then(|| format!("PostgreSQL {}.{}", installed / 10_000, installed % 10_000))
     }
 }

@@ -27,22 +27,22 @@ impl Cgroup {
     /// servers with the same name on one host, because a group is killed as a whole.
     pub fn prepare(cluster: &str, node: &str, data_dir: &Path) -> Option<Cgroup> {
         let parent = data_dir.parent()?;
-        let folder = std::fs::metadata(parent).ok()?;
+        let metadata = std::fs::metadata(parent).ok()?;
         let digest = Sha256::new()
             .chain_update(data_dir.as_os_str().as_bytes())
-            .chain_update(folder.dev().to_le_bytes())
-            .chain_update(folder.ino().to_le_bytes())
+            .chain_update(metadata.dev().to_le_bytes())
+            .chain_update(metadata.ino().to_le_bytes())
             .finalize();
         let digest: String = digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
-        let plain = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-        let name = format!("{}-{}-{digest}", plain(cluster), plain(node));
-        let dir = ours()?.join("pgctl").join(name);
+        let sanitize = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        let name = format!("{}-{}-{digest}", sanitize(cluster), sanitize(node));
+        let dir = delegated_root()?.join("pgctl").join(name);
         let group = Cgroup { dir };
-        (group.entrance().is_some() && group.dir.join("cgroup.kill").exists()).then_some(group)
+        (group.open_procs_file().is_some() && group.dir.join("cgroup.kill").exists()).then_some(group)
     }
 
     /// Opens `cgroup.procs`, to which a process writes `0` to join the group. Creates the group if necessary.
-    pub fn entrance(&self) -> Option<File> {
+    pub fn open_procs_file(&self) -> Option<File> {
         std::fs::create_dir_all(&self.dir).ok()?;
         // A server that was killed while frozen may have left the group frozen.
         if self.members().is_ok_and(|members| members.is_empty()) {
@@ -79,13 +79,13 @@ impl Cgroup {
 
     /// Returns the group of this name that contains `postmaster`. An earlier agent may have created it elsewhere in the
     /// hierarchy.
-    pub fn around(&self, postmaster: i32) -> Option<Cgroup> {
+    pub fn containing(&self, postmaster: i32) -> Option<Cgroup> {
         let dir = mount()?.group_of(&format!("/proc/{postmaster}/cgroup"))?;
         (dir.file_name() == self.dir.file_name()).then_some(Cgroup { dir })
     }
 
-    /// Removes the group if it is empty. [`Cgroup::entrance`] creates it again.
-    pub fn dissolve(&self) {
+    /// Removes the group if it is empty. [`Cgroup::open_procs_file`] creates it again.
+    pub fn remove_if_empty(&self) {
         // It is not an error if the group is in use or already removed.
         if std::fs::remove_dir(&self.dir).is_ok() {
             // The parent is shared by all servers on this host, so this succeeds only for the last one.
@@ -96,13 +96,13 @@ impl Cgroup {
 
 /// Returns the part of the hierarchy in which the agent may create groups: all of it without systemd, or else the
 /// agent's unit if it is delegated.
-fn ours() -> Option<PathBuf> {
+fn delegated_root() -> Option<PathBuf> {
     let mount = mount()?;
-    if !service_manager::is_there() {
-        return Some(mount.place);
+    if !service_manager::is_systemd_booted() {
+        return Some(mount.mount_point);
     }
-    let own = mount.group_of("/proc/self/cgroup")?;
-    let (unit, name) = unit_of(&own)?;
+    let own_group = mount.group_of("/proc/self/cgroup")?;
+    let (unit, name) = unit_of(&own_group)?;
     (is_marked_as_delegated(&unit) || service_manager::delegates_to(&name)).then_some(unit)
 }
 
@@ -137,7 +137,7 @@ fn is_marked_as_delegated(unit: &Path) -> bool {
 /// The mount of the unified hierarchy.
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
-    place: PathBuf,
+    mount_point: PathBuf,
     /// The group that appears at the mount point.
     root: PathBuf,
 }
@@ -148,7 +148,7 @@ impl Mount {
         let content = std::fs::read_to_string(file).ok()?;
         let group = content.lines().find_map(|line| line.strip_prefix("0::"))?;
         let below = Path::new(group).strip_prefix(&self.root).ok()?;
-        Some(self.place.join(below))
+        Some(self.mount_point.join(below))
     }
 }
 
@@ -158,19 +158,19 @@ fn mount() -> Option<Mount> {
 
 fn parse_mounts(mountinfo: &str) -> Option<Mount> {
     mountinfo.lines().find_map(|line| {
-        let (place, source) = line.split_once(" - ")?;
-        let mut fields = place.split(' ').skip(3).map(unescaped).map(PathBuf::from);
-        let (root, place) = (fields.next()?, fields.next()?);
-        source.starts_with("cgroup2 ").then_some(Mount { place, root })
+        let (mount_point, source) = line.split_once(" - ")?;
+        let mut fields = mount_point.split(' ').skip(3).map(unescape).map(PathBuf::from);
+        let (root, mount_point) = (fields.next()?, fields.next()?);
+        source.starts_with("cgroup2 ").then_some(Mount { mount_point, root })
     })
 }
 
 /// Decodes the octal escapes with which the kernel writes spaces, tabs, line breaks and backslashes.
-fn unescaped(place: &str) -> String {
+fn unescape(mount_point: &str) -> String {
     [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
         .iter()
-        .fold(place.to_owned(), |place, (written, meant)| {
-            place.replace(written, meant)
+        .fold(mount_point.to_owned(), |mount_point, (escape, character)| {
+            mount_point.replace(escape, character)
         })
 }
 
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(
             parse_mounts(mounts),
             Some(Mount {
-                place: "/sys/fs/cgroup/unified".into(),
+                mount_point: "/sys/fs/cgroup/unified".into(),
                 root: "/".into()
             })
         );
@@ -197,14 +197,14 @@ mod tests {
                           31 30 0:27 / /sys/fs/cgroup/unified rw,nosuid shared:9 - cgroup2 cgroup2 rw\n";
 
     #[test]
-    fn a_mount_point_with_a_blank_in_it_is_read_as_it_is_called() {
+    fn unescapes_spaces_in_the_mount_point() {
         let mounts = "31 30 0:27 / /mnt/my\\040groups rw - cgroup2 cgroup2 rw\n";
-        let found = parse_mounts(mounts).map(|mount| mount.place);
+        let found = parse_mounts(mounts).map(|mount| mount.mount_point);
         assert_eq!(found, Some(PathBuf::from("/mnt/my groups")));
     }
 
     #[test]
-    fn the_unit_is_the_innermost_that_holds_the_group() {
+    fn finds_the_innermost_unit() {
         let unit =
             |group: &str| unit_of(Path::new(group)).map(|(dir, name)| (dir.display().to_string(), name));
         let agent = "/sys/fs/cgroup/system.slice/pgctl-agent.service";
@@ -218,12 +218,12 @@ mod tests {
     }
 
     #[test]
-    fn a_hierarchy_that_is_mounted_in_part_is_searched_from_there() {
+    fn resolves_groups_in_a_partial_mount() {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
         std::fs::write(&file, "3:cpu:/\n0::/box/init.scope\n").expect("writable");
         let group = |root: &str| {
             let mount = Mount {
-                place: "/cg".into(),
+                mount_point: "/cg".into(),
                 root: root.into(),
             };
             mount.group_of(file.path().to_str().expect("text"))
@@ -235,13 +235,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_mangled_table_of_mounts_gives_a_place_that_is_in_it_or_none(
+        fn mangled_mountinfo_never_invents_a_path(
             mounts in prop_oneof![mangled::any_text(0..200), mangled::text(MOUNTS)],
         ) {
-            if let Some(Mount { place, .. }) = parse_mounts(&mounts) {
+            if let Some(Mount { mount_point, .. }) = parse_mounts(&mounts) {
                 prop_assert!(mounts.contains("cgroup2"));
-                let plain = !mounts.contains('\\');
-                prop_assert!(!plain || mounts.contains(place.to_str().expect("text")));
+                let unescaped_input = !mounts.contains('\\');
+                prop_assert!(!unescaped_input || mounts.contains(mount_point.to_str().expect("text")));
             }
         }
     }

@@ -5,9 +5,9 @@
 //! one before the last of them has ended. After that, the birth time tells the two apart.
 
 use crate::processes::cgroup::Cgroup;
-use crate::processes::proc_table::{FolderId, Process};
+use crate::processes::proc_table::{DirId, Process};
 use agent_ports::durable;
-use agent_ports::sealed::{self, Sealed};
+use agent_ports::checksummed::{self, Checksummed};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ pub(crate) struct ServerId {
     pub pid: i32,
     pub started: u64,
     /// The identity of the server's data directory, wherever it is now.
-    pub folder: FolderId,
+    pub folder: DirId,
     /// The control group that contains all its processes, if it was started in one.
     pub group: Option<Cgroup>,
 }
@@ -54,7 +54,7 @@ impl IdentityFile {
     /// Returns the servers that may have processes; none after a reboot. Returns `None` if that is unknown, because the
     /// file is missing or damaged.
     pub fn load(&self) -> Option<Vec<ServerId>> {
-        read(&std::fs::read(&self.path).ok()?, &boot_id().ok()?)
+        parse(&std::fs::read(&self.path).ok()?, &boot_id().ok()?)
     }
 
     /// Stores the list durably.
@@ -65,13 +65,13 @@ impl IdentityFile {
         };
         durable::replace(
             &self.path,
-            sealed::seal(&serde_json::to_string(&record)?).as_bytes(),
+            checksummed::encode(&serde_json::to_string(&record)?).as_bytes(),
         )
     }
 }
 
-fn read(bytes: &[u8], boot: &str) -> Option<Vec<ServerId>> {
-    let Sealed::Whole(text) = sealed::open(bytes) else {
+fn parse(bytes: &[u8], boot: &str) -> Option<Vec<ServerId>> {
+    let Checksummed::Valid(text) = checksummed::decode(bytes) else {
         return None;
     };
     let record: Record = serde_json::from_str(text).ok()?;
@@ -97,21 +97,21 @@ mod tests {
         ServerId {
             pid: 4242,
             started: 98_765,
-            folder: FolderId::of(Path::new("/")).expect("a directory"),
+            folder: DirId::of(Path::new("/")).expect("a directory"),
             group: None,
         }
     }
 
-    fn written(boot: &str) -> String {
+    fn record_for(boot: &str) -> String {
         let record = Record {
             boot: boot.to_owned(),
             servers: vec![server()],
         };
-        sealed::seal(&serde_json::to_string(&record).expect("plain data"))
+        checksummed::encode(&serde_json::to_string(&record).expect("plain data"))
     }
 
     #[test]
-    fn the_next_agent_looks_for_the_same_servers() {
+    fn identity_round_trips() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = IdentityFile::new(dir.path());
         assert_eq!(file.load(), None, "without a file nothing is known");
@@ -120,16 +120,16 @@ mod tests {
     }
 
     #[test]
-    fn no_server_outlives_the_machine() {
-        let bytes = written("before");
-        assert_eq!(read(bytes.as_bytes(), "before"), Some(vec![server()]));
-        assert_eq!(read(bytes.as_bytes(), "after"), Some(Vec::new()));
+    fn reboot_empties_the_list() {
+        let bytes = record_for("before");
+        assert_eq!(parse(bytes.as_bytes(), "before"), Some(vec![server()]));
+        assert_eq!(parse(bytes.as_bytes(), "after"), Some(Vec::new()));
     }
 
     proptest! {
         #[test]
-        fn damage_is_not_read_as_nothing_to_look_for(found in mangled::bytes(written("now").as_bytes())) {
-            let found = read(&found, "now");
+        fn damage_is_never_read_as_an_empty_list(found in mangled::bytes(record_for("now").as_bytes())) {
+            let found = parse(&found, "now");
             prop_assert!(found.is_none() || found == Some(vec![server()]));
         }
     }

@@ -9,7 +9,7 @@
 use crate::processes::cgroup::Cgroup;
 use crate::processes::pidfd;
 use crate::processes::proc_table::Process;
-use crate::processes::target::KillTarget;
+use crate::processes::kill_target::KillTarget;
 use agent_core::sabotage::Rule;
 use agent_ports::hardening;
 use nix::sys::signal::Signal;
@@ -19,9 +19,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The most processes that are waited for at once. Each needs a file descriptor.
-const HELD: usize = 256;
+const MAX_PIDFDS: usize = 256;
 /// The pause before another scan if there is no process to wait for.
-const PAUSE: Duration = Duration::from_millis(5);
+const RESCAN_DELAY: Duration = Duration::from_millis(5);
 
 /// Kills every process of an instance. It is synchronous and uses neither tokio nor a disk, so that the lease thread
 /// can rely on it.
@@ -37,7 +37,7 @@ pub struct KillReport {
     pub killed: Vec<i32>,
     /// When the last process was sent SIGKILL. None runs user code after that, although exiting may take longer without
     /// a free CPU.
-    pub struck: Duration,
+    pub signaled_after: Duration,
     /// How long it took until the last process had exited.
     pub took: Duration,
 }
@@ -56,7 +56,7 @@ pub enum KillFailed {
         "could not read the process table: {0}; check that /proc is mounted and that file descriptors \
          are available"
     )]
-    Unseen(std::io::Error),
+    ProcessTableUnreadable(std::io::Error),
     /// No process was found, but the server's identity is unknown, so that proves nothing.
     #[error(
         "cannot confirm that the server is stopped: no server process was found, but this agent has not \
@@ -73,7 +73,7 @@ impl TreeKiller {
 
     /// Creates a killer for the server on `data_dir` whose agent uses `state_dir`.
     #[must_use]
-    pub fn of(cluster: &str, node: &str, data_dir: &Path, state_dir: &Path) -> TreeKiller {
+    pub fn for_server(cluster: &str, node: &str, data_dir: &Path, state_dir: &Path) -> TreeKiller {
         let cgroup = Cgroup::prepare(cluster, node, data_dir);
         TreeKiller::new(Arc::new(KillTarget::new(data_dir, cgroup, state_dir)))
     }
@@ -84,11 +84,11 @@ impl TreeKiller {
     ///
     /// Fails unless it is certain that no server of this node can write.
     pub fn fence(&self, deadline: Duration) -> Result<KillReport, KillFailed> {
-        if Rule::WholeTreeIsEnded.is_off() {
+        if Rule::KillAllProcesses.is_off() {
             let first = self.target.processes().unwrap_or_default().into_iter().take(1);
-            let struck = first.filter(|process| strike(process).is_some());
+            let signaled = first.filter(|process| send_sigkill(process).is_some());
             return Ok(KillReport {
-                killed: struck.map(|process| process.pid).collect(),
+                killed: signaled.map(|process| process.pid).collect(),
                 ..KillReport::default()
             });
         }
@@ -103,14 +103,14 @@ impl TreeKiller {
     /// Returns whether no remaining process of the server can reply to a client. That is the case after a shutdown
     /// checkpoint, while the archiver, the WAL senders and the postmaster finish.
     #[must_use]
-    pub fn only_finishes(&self) -> bool {
-        let left = self.target.processes();
-        self.target.is_identified() && left.is_ok_and(|left| !left.iter().any(Process::answers_clients))
+    pub fn is_only_finishing(&self) -> bool {
+        let remaining = self.target.processes();
+        self.target.is_identified() && remaining.is_ok_and(|remaining| !remaining.iter().any(Process::answers_clients))
     }
 
     /// Reloads the server's identity, and returns how many processes a kill would affect.
     #[must_use]
-    pub fn look_up(&self) -> usize {
+    pub fn refresh_and_count(&self) -> usize {
         self.target.refresh();
         self.target.processes().map_or(0, |found| found.len())
     }
@@ -122,39 +122,39 @@ impl TreeKiller {
     /// [`KillFailed`] lists the processes that were still alive after `deadline`.
     pub fn kill(&self, deadline: Duration) -> Result<KillReport, KillFailed> {
         let begun = Instant::now();
-        self.target.note_strike();
-        let mut killed = self.strike_at_once();
-        let mut struck = begun.elapsed();
-        let mut in_turn = None;
+        self.target.record_kill();
+        let mut killed = self.kill_without_scan();
+        let mut signaled_after = begun.elapsed();
+        let mut normal_priority = None;
         loop {
             let found = self.target.processes();
             if found.as_ref().is_ok_and(Vec::is_empty) {
-                self.target.groups().iter().for_each(Cgroup::dissolve);
+                self.target.groups().iter().for_each(Cgroup::remove_if_empty);
                 let took = begun.elapsed();
-                return Ok(KillReport { killed, struck, took });
+                return Ok(KillReport { killed, signaled_after, took });
             }
             // The postmaster comes first, so that it forks nothing more. The next scan finds anything that its children
             // forked meanwhile.
-            let mut held: Vec<OwnedFd> = Vec::new();
+            let mut pidfds: Vec<OwnedFd> = Vec::new();
             let before = killed.len();
             for process in found.iter().flatten() {
-                held.extend(strike(process).filter(|_| held.len() < HELD));
+                pidfds.extend(send_sigkill(process).filter(|_| pidfds.len() < MAX_PIDFDS));
                 if !killed.contains(&process.pid) {
                     killed.push(process.pid);
                 }
             }
             if killed.len() > before {
-                struck = begun.elapsed();
+                signaled_after = begun.elapsed();
             }
-            in_turn.get_or_insert_with(hardening::take_turns);
-            let left = || deadline.saturating_sub(begun.elapsed());
-            if held.is_empty() {
-                std::thread::sleep(PAUSE.min(left()));
+            normal_priority.get_or_insert_with(hardening::use_normal_priority);
+            let remaining = || deadline.saturating_sub(begun.elapsed());
+            if pidfds.is_empty() {
+                std::thread::sleep(RESCAN_DELAY.min(remaining()));
             }
             // Waiting sequentially is enough: when the first has exited, so have most others.
-            let _all_gone = held.iter().all(|process| pidfd::wait(process, left()));
-            if left().is_zero() {
-                let survivors = found.map_err(KillFailed::Unseen)?;
+            let _all_gone = pidfds.iter().all(|process| pidfd::wait(process, remaining()));
+            if remaining().is_zero() {
+                let survivors = found.map_err(KillFailed::ProcessTableUnreadable)?;
                 let survivors: Vec<i32> = survivors
                     .iter()
                     .filter(|process| process.still_alive())
@@ -167,8 +167,8 @@ impl TreeKiller {
 
     /// Kills what can be reached without scanning the process table: control groups and postmasters. Returns their
     /// process IDs.
-    fn strike_at_once(&self) -> Vec<i32> {
-        let mut struck = Vec::new();
+    fn kill_without_scan(&self) -> Vec<i32> {
+        let mut signaled = Vec::new();
         for group in self.target.groups() {
             let members = group.members();
             if members.as_ref().is_ok_and(Vec::is_empty) {
@@ -176,22 +176,22 @@ impl TreeKiller {
             }
             // If this fails, the scan of the process table finds the processes.
             if group.kill().is_ok() {
-                struck.extend(members.unwrap_or_default());
+                signaled.extend(members.unwrap_or_default());
             }
         }
         for postmaster in self.target.postmasters() {
-            strike(&postmaster);
-            if !struck.contains(&postmaster.pid) {
-                struck.push(postmaster.pid);
+            send_sigkill(&postmaster);
+            if !signaled.contains(&postmaster.pid) {
+                signaled.push(postmaster.pid);
             }
         }
-        struck
+        signaled
     }
 }
 
 /// Sends SIGKILL to exactly this process, and returns a pidfd that signals its exit. The identity is checked after the
 /// pidfd is opened, so a process that reuses the ID is never hit.
-fn strike(process: &Process) -> Option<OwnedFd> {
+fn send_sigkill(process: &Process) -> Option<OwnedFd> {
     let fd = pidfd::open(process.pid).ok()?;
     if !process.still_alive() {
         return None;

@@ -12,5 +12,5 @@ pub(crate) mod postmaster;
 pub(crate) mod proc_table;
 pub(crate) mod program;
 pub(crate) mod program_progress;
-pub(crate) mod target;
+pub(crate) mod kill_target;
 pub(crate) mod write_progress;

@@ -1,9 +1,9 @@
 //! Starts the postmaster detached from the agent, adopts a running one, and detects its exit.
 
-use crate::processes::proc_table::{FolderId, Process, find_postmaster, is_postmaster};
-use crate::processes::target::KillTarget;
+use crate::processes::proc_table::{DirId, Process, find_postmaster, is_postmaster};
+use crate::processes::kill_target::KillTarget;
 use crate::{Instance, PgError, ServerConf, processes::pidfd};
-use agent_core::pg::telling_lines;
+use agent_core::pg::relevant_lines;
 use agent_core::redact;
 use nix::sys::signal::Signal;
 use nix::sys::wait::WaitStatus;
@@ -20,19 +20,19 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// How much of the end of the log is searched after a server has died.
-const TAIL: usize = 64 << 10;
+const TAIL_BYTES: usize = 64 << 10;
 const TAIL_LINES: usize = 5;
 /// How long to wait for an adopted server's identity to be recorded before continuing in the background.
-const NOTED_WITHIN: Duration = Duration::from_secs(1);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// An unexpected exit before this uptime counts as a crash.
-const LASTS_AFTER: Duration = Duration::from_secs(30);
+const MIN_UPTIME: Duration = Duration::from_secs(30);
 
 /// Tracks the running postmaster, if any.
 pub struct ServerProcess {
     target: Arc<KillTarget>,
     sender: watch::Sender<Option<i32>>,
     current: Mutex<Option<Arc<Postmaster>>>,
-    last_end: Mutex<Option<String>>,
+    last_unexpected_exit: Mutex<Option<String>>,
     /// How often a server exited unexpectedly soon after its start.
     crashes: AtomicU64,
 }
@@ -71,7 +71,7 @@ impl ServerProcess {
             target,
             sender,
             current: Mutex::default(),
-            last_end: Mutex::default(),
+            last_unexpected_exit: Mutex::default(),
             crashes: AtomicU64::new(0),
         }
     }
@@ -92,8 +92,8 @@ impl ServerProcess {
     }
 
     /// Describes how the last server exited, if that was unexpected.
-    pub fn last_end(&self) -> Option<String> {
-        self.last_end
+    pub fn last_unexpected_exit(&self) -> Option<String> {
+        self.last_unexpected_exit
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
@@ -104,12 +104,12 @@ impl ServerProcess {
         self.crashes.load(Ordering::SeqCst)
     }
 
-    /// Starts monitoring `pid`, if `holds` confirms that it is still the expected process. Returns false otherwise.
-    fn take(
+    /// Starts monitoring `pid`, if `is_same_process` confirms that it is still the expected process. Returns false otherwise.
+    fn monitor(
         self: &Arc<Self>,
         pid: i32,
         started: Option<Instant>,
-        holds: impl FnOnce() -> bool,
+        is_same_process: impl FnOnce() -> bool,
     ) -> std::io::Result<bool> {
         let fd = match pidfd::open(pid) {
             Ok(fd) => fd,
@@ -117,10 +117,10 @@ impl ServerProcess {
             Err(error) => return Err(error),
         };
         // Check only after opening the pidfd, which pins the process's identity.
-        if !holds() {
+        if !is_same_process() {
             return Ok(false);
         }
-        let ended = pidfd::watch(fd.try_clone()?)?;
+        let exit_watch = pidfd::watch(fd.try_clone()?)?;
         let postmaster = Arc::new(Postmaster {
             pid,
             fd,
@@ -128,33 +128,33 @@ impl ServerProcess {
             started,
         });
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&postmaster));
-        *self.last_end.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.last_unexpected_exit.lock().unwrap_or_else(PoisonError::into_inner) = None;
         self.target.set_postmaster(Some(pid));
         self.sender.send_replace(Some(pid));
         let process = Arc::clone(self);
         tokio::spawn(async move {
-            if ended.readable().await.is_ok() {
-                process.ended(&postmaster);
+            if exit_watch.readable().await.is_ok() {
+                process.on_exit(&postmaster);
             }
         });
         Ok(true)
     }
 
-    fn ended(&self, postmaster: &Postmaster) {
+    fn on_exit(&self, postmaster: &Postmaster) {
         let status = pidfd::reap(&postmaster.fd);
         if !postmaster.is_stopping() {
-            let how = match status {
+            let description = match status {
                 Some(WaitStatus::Exited(_, code)) => {
                     format!("the server exited unexpectedly with exit status {code}")
                 }
                 Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was terminated by {signal}"),
                 _ => "the server exited unexpectedly".to_owned(),
             };
-            *self.last_end.lock().unwrap_or_else(PoisonError::into_inner) = Some(how);
-            let lasted = postmaster
+            *self.last_unexpected_exit.lock().unwrap_or_else(PoisonError::into_inner) = Some(description);
+            let ran_long_enough = postmaster
                 .started
-                .is_none_or(|started| started.elapsed() > LASTS_AFTER);
-            if !lasted && !self.target.has_struck(postmaster.pid) {
+                .is_none_or(|started| started.elapsed() > MIN_UPTIME);
+            if !ran_long_enough && !self.target.was_killed(postmaster.pid) {
                 self.crashes.fetch_add(1, Ordering::SeqCst);
             }
         }
@@ -162,7 +162,7 @@ impl ServerProcess {
         self.target
             .groups()
             .iter()
-            .for_each(crate::processes::cgroup::Cgroup::dissolve);
+            .for_each(crate::processes::cgroup::Cgroup::remove_if_empty);
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
         self.sender.send_replace(None);
     }
@@ -178,23 +178,23 @@ impl Instance {
         if let Some(pid) = self.process().pid() {
             return Some(pid);
         }
-        let folder = self.target().refresh_folder()?;
-        if self.served_by_another().is_some() {
+        let dir_id = self.target().refresh_dir_id()?;
+        if self.foreign_server_reason().is_some() {
             return None;
         }
-        let named = pid_file(&self.config().data_dir.join("postmaster.pid"))
+        let from_pid_file = pid_file(&self.config().data_dir.join("postmaster.pid"))
             .and_then(|file| Process::read(file.pid))
-            .filter(|process| is_postmaster(process, folder));
-        let process = named.or_else(|| find_postmaster(folder))?;
-        let taken = self.process().take(process.pid, None, || {
-            process.still_alive() && process.serves(folder)
+            .filter(|process| is_postmaster(process, dir_id));
+        let process = from_pid_file.or_else(|| find_postmaster(dir_id))?;
+        let watched = self.process().monitor(process.pid, None, || {
+            process.still_alive() && process.serves(dir_id)
         });
-        match taken {
+        match watched {
             Ok(true) => {
                 if let Err(error) = self.prepare_socket_dir() {
                     tracing::warn!(%error, "the running server will not be able to remove its socket files at exit");
                 }
-                self.keep_noting(process.pid).await;
+                self.record_identity_with_retries(process.pid).await;
                 Some(process.pid)
             }
             Ok(false) => None,
@@ -206,23 +206,23 @@ impl Instance {
     }
 
     /// Records the server's identity durably, so that later agents can fence it.
-    pub(crate) async fn note_identity(&self, pid: i32, alone: bool, within: Duration) -> std::io::Result<()> {
+    pub(crate) async fn record_identity(&self, pid: i32, is_only_server: bool, within: Duration) -> std::io::Result<()> {
         let target = Arc::clone(self.target());
-        let noting = tokio::task::spawn_blocking(move || match Process::read(pid) {
-            Some(process) => target.note_server(&process, alone),
+        let task = tokio::task::spawn_blocking(move || match Process::read(pid) {
+            Some(process) => target.record_server(&process, is_only_server),
             // The process has already exited.
             None => Ok(()),
         });
-        match tokio::time::timeout(within, noting).await {
-            Ok(noted) => noted.map_err(std::io::Error::other)?,
+        match tokio::time::timeout(within, task).await {
+            Ok(result) => result.map_err(std::io::Error::other)?,
             Err(_) => Err(std::io::ErrorKind::TimedOut.into()),
         }
     }
 
     /// Records an adopted server's identity, and retries in the background on failure. A full disk is no reason to kill
     /// that server.
-    async fn keep_noting(&self, pid: i32) {
-        let Err(error) = self.note_identity(pid, false, NOTED_WITHIN).await else {
+    async fn record_identity_with_retries(&self, pid: i32) {
+        let Err(error) = self.record_identity(pid, false, RECORD_TIMEOUT).await else {
             return;
         };
         tracing::error!(
@@ -232,9 +232,9 @@ impl Instance {
         let instance = self.clone();
         tokio::spawn(async move {
             while instance.process().pid() == Some(pid)
-                && instance.note_identity(pid, false, NOTED_WITHIN).await.is_err()
+                && instance.record_identity(pid, false, RECORD_TIMEOUT).await.is_err()
             {
-                tokio::time::sleep(NOTED_WITHIN).await;
+                tokio::time::sleep(RECORD_TIMEOUT).await;
             }
         });
     }
@@ -244,21 +244,21 @@ impl Instance {
     #[allow(unsafe_code)]
     pub(crate) fn spawn_server(&self, conf: &ServerConf) -> Result<i32, PgError> {
         let log = self.startup_log()?;
-        self.memory().note_logs(self.logs());
+        self.memory().record_log_sizes(self.logs());
         let clone = || log.try_clone().map_err(PgError::file("open", &self.log_path()));
         let data_dir = &self.config().data_dir;
-        let entrance = self
+        let procs_file = self
             .target()
             .cgroup()
-            .and_then(crate::processes::cgroup::Cgroup::entrance);
+            .and_then(crate::processes::cgroup::Cgroup::open_procs_file);
         let detach = |command: &mut Command| {
             // SAFETY: between fork and exec this makes system calls on descriptors and constants, and allocates nothing.
             unsafe {
                 command.pre_exec(move || {
                     nix::unistd::setsid()?;
-                    if let Some(entrance) = &entrance {
+                    if let Some(procs_file) = &procs_file {
                         // A failure is tolerable, because a scan of the process table also finds the server.
-                        libc::write(entrance.as_raw_fd(), c"0".as_ptr().cast(), 1);
+                        libc::write(procs_file.as_raw_fd(), c"0".as_ptr().cast(), 1);
                     }
                     set_oom_score(c"0");
                     Ok(())
@@ -290,7 +290,7 @@ impl Instance {
         tracing::info!(pid, upstream = upstream.as_deref(), "started PostgreSQL");
         // The process is our child and not reaped yet, so its ID cannot have been reused.
         self.process()
-            .take(pid, Some(Instant::now()), || true)
+            .monitor(pid, Some(Instant::now()), || true)
             .map_err(|source| PgError::Process {
                 action: "monitor the server process".to_owned(),
                 source,
@@ -310,8 +310,8 @@ impl Instance {
             let Some(file) = pid_file(&path) else { continue };
             // Keep the file if its process is dead. It does not block the start, and identifies the old shared memory
             // segment.
-            let in_the_way = Process::read(file.pid).is_some();
-            if in_the_way && file.data_dir.as_deref().and_then(FolderId::of) == FolderId::of(data_dir) {
+            let pid_is_in_use = Process::read(file.pid).is_some();
+            if pid_is_in_use && file.data_dir.as_deref().and_then(DirId::of) == DirId::of(data_dir) {
                 tracing::info!(path = %path.display(), pid = file.pid, "removed a stale lock file");
                 crate::data_directory::durable_file::remove(&path)?;
             }
@@ -321,11 +321,11 @@ impl Instance {
 
     /// Returns the file that the server logs to until its logging collector starts.
     pub(crate) fn log_path(&self) -> PathBuf {
-        self.config().beside(".log").join("startup.log")
+        self.config().sibling_path(".log").join("startup.log")
     }
 
     fn startup_log(&self) -> Result<std::fs::File, PgError> {
-        crate::data_directory::durable_file::ensure_dir(&self.config().beside(".log"), 0o750)?;
+        crate::data_directory::durable_file::ensure_dir(&self.config().sibling_path(".log"), 0o750)?;
         let path = self.log_path();
         // Keep the previous file, which may explain why this start was necessary.
         match os_account::managed::rename(&path, path.with_extension("log.1")) {
@@ -341,7 +341,7 @@ impl Instance {
 
     /// Returns the server's log files and their sizes, newest first.
     pub(crate) fn logs(&self) -> Vec<(PathBuf, u64)> {
-        let entries = std::fs::read_dir(self.config().beside(".log"))
+        let entries = std::fs::read_dir(self.config().sibling_path(".log"))
             .into_iter()
             .flatten()
             .flatten();
@@ -360,12 +360,12 @@ impl Instance {
 
     /// Returns everything that was logged since the last server start.
     pub(crate) fn log_of_last_start(&self) -> String {
-        let before = self.memory().logs_before();
+        let before = self.memory().log_sizes_at_start();
         let mut text = String::new();
         for (path, _) in self.logs() {
             let from = before
                 .iter()
-                .find(|(known, _)| *known == path)
+                .find(|(earlier, _)| *earlier == path)
                 .map_or(0, |(_, length)| *length);
             text.push_str(&os_account::read_log(&path, from).unwrap_or_default());
         }
@@ -377,9 +377,9 @@ impl Instance {
         let newest = self.logs().into_iter().find(|(_, length)| *length > 0);
         let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
         let bytes = os_account::read_log(&path, 0).unwrap_or_default().into_bytes();
-        let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL)..]).into_owned();
+        let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]).into_owned();
         (
-            telling_lines(&redact::server_log(&tail), TAIL_LINES).join(" | "),
+            relevant_lines(&redact::server_log(&tail), TAIL_LINES).join(" | "),
             path,
         )
     }

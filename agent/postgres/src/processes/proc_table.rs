@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// A directory's identity. It is the same after a rename, and through a symbolic link or another mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FolderId {
+pub struct DirId {
     device: u64,
     inode: u64,
     /// Distinguishes a later directory that reuses the inode number. `None` if the file system keeps no birth time, or
@@ -19,14 +19,14 @@ pub struct FolderId {
     birth: Option<Duration>,
 }
 
-impl FolderId {
-    pub fn of(path: &Path) -> Option<FolderId> {
-        FolderId::look_up(path).ok()
+impl DirId {
+    pub fn of(path: &Path) -> Option<DirId> {
+        DirId::try_of(path).ok()
     }
 
-    fn look_up(path: &Path) -> io::Result<FolderId> {
+    fn try_of(path: &Path) -> io::Result<DirId> {
         let metadata = std::fs::metadata(path)?;
-        Ok(FolderId {
+        Ok(DirId {
             device: metadata.dev(),
             inode: metadata.ino(),
             birth: metadata
@@ -38,7 +38,7 @@ impl FolderId {
 
     /// Whether both can be the same directory. An unknown birth time matches, because missing a server process would
     /// produce a false fence receipt.
-    pub fn matches(&self, other: &FolderId) -> bool {
+    pub fn matches(&self, other: &DirId) -> bool {
         (self.device, self.inode) == (other.device, other.inode)
             && self
                 .birth
@@ -76,27 +76,27 @@ pub fn pids() -> io::Result<Vec<i32>> {
     Ok(pids)
 }
 
-/// Returns the live PostgreSQL processes whose working directory is one of `folders`. Most other processes cost a
+/// Returns the live PostgreSQL processes whose working directory is one of `dirs`. Most other processes cost a
 /// single system call, so the scan stays fast on a busy machine.
 ///
 /// # Errors
 ///
 /// A read error must not be taken to mean that there are no such processes.
-pub fn at_work_in(folders: &[FolderId]) -> io::Result<Vec<Process>> {
+pub fn server_processes_in(dirs: &[DirId]) -> io::Result<Vec<Process>> {
     let mut found = Vec::new();
     for pid in pids()? {
-        if works_in(pid, folders)? {
+        if is_server_process_in(pid, dirs)? {
             found.extend(Process::read(pid).filter(Process::is_alive));
         }
     }
     Ok(found)
 }
 
-/// Returns whether `pid` runs `postgres` with one of `folders` as its working directory, which PostgreSQL processes
+/// Returns whether `pid` runs `postgres` with one of `dirs` as its working directory, which PostgreSQL processes
 /// never leave. An operator's shell in that directory does not count.
-fn works_in(pid: i32, folders: &[FolderId]) -> io::Result<bool> {
-    match FolderId::look_up(Path::new(&format!("/proc/{pid}/cwd"))) {
-        Ok(folder) => Ok(folders.iter().any(|known| known.matches(&folder)) && runs_postgres(pid)),
+fn is_server_process_in(pid: i32, dirs: &[DirId]) -> io::Result<bool> {
+    match DirId::try_of(Path::new(&format!("/proc/{pid}/cwd"))) {
+        Ok(dir) => Ok(dirs.iter().any(|known| known.matches(&dir)) && runs_postgres(pid)),
         // The process has exited, is a kernel thread, or belongs to a user that cannot be running this server.
         Err(error)
             if matches!(
@@ -123,7 +123,7 @@ fn runs_postgres(pid: i32) -> bool {
 
 /// Title prefixes of the processes that never acknowledge a commit to a client. A WAL sender only sends WAL that is
 /// already written.
-const NEVER_ANSWER: [&str; 13] = [
+const AUXILIARY_PROCESSES: [&str; 13] = [
     "archiver",
     "autovacuum launcher",
     "background writer",
@@ -201,8 +201,8 @@ impl Process {
     }
 
     /// Returns whether this is a PostgreSQL process of `data_dir`.
-    pub fn serves(&self, data_dir: FolderId) -> bool {
-        works_in(self.pid, &[data_dir]).unwrap_or(false)
+    pub fn serves(&self, data_dir: DirId) -> bool {
+        is_server_process_in(self.pid, &[data_dir]).unwrap_or(false)
     }
 
     /// Returns whether this is a child of a postmaster. Those replace their command line with a title.
@@ -213,12 +213,12 @@ impl Process {
     /// Returns whether this process could acknowledge a commit to a client.
     pub fn answers_clients(&self) -> bool {
         // A process without this prefix is the postmaster, or a program that the server runs.
-        self.title().starts_with("postgres: ") && !self.is_the_servers_own()
+        self.title().starts_with("postgres: ") && !self.is_auxiliary()
     }
 
     /// Returns whether the title identifies an auxiliary process. One that was just forked has no title yet.
-    pub fn is_the_servers_own(&self) -> bool {
-        self.is_one_of(&NEVER_ANSWER)
+    pub fn is_auxiliary(&self) -> bool {
+        self.is_one_of(&AUXILIARY_PROCESSES)
     }
 
     /// Returns whether the title begins with one of these process types.
@@ -227,9 +227,9 @@ impl Process {
         let Some(rest) = title.strip_prefix("postgres: ") else {
             return false;
         };
-        let is_own = |text: &str| roles.iter().any(|role| text.starts_with(role));
+        let matches_role = |text: &str| roles.iter().any(|role| text.starts_with(role));
         // The cluster name may precede the process type.
-        is_own(rest) || rest.split_once(": ").is_some_and(|(_, rest)| is_own(rest))
+        matches_role(rest) || rest.split_once(": ").is_some_and(|(_, rest)| matches_role(rest))
     }
 
     /// Returns the command line, or the title with which PostgreSQL has replaced it.
@@ -240,16 +240,16 @@ impl Process {
 }
 
 /// Finds the postmaster of `data_dir` in the process table, without relying on `postmaster.pid`.
-pub fn find_postmaster(data_dir: FolderId) -> Option<Process> {
-    let found = at_work_in(&[data_dir]).unwrap_or_default();
+pub fn find_postmaster(data_dir: DirId) -> Option<Process> {
+    let found = server_processes_in(&[data_dir]).unwrap_or_default();
     found.into_iter().find(|process| is_postmaster(process, data_dir))
 }
 
 /// Whether `process` is alive and the postmaster of `data_dir`.
-pub fn is_postmaster(process: &Process, data_dir: FolderId) -> bool {
-    let fits = |process: &Process| process.is_alive() && process.serves(data_dir) && !process.is_backend();
+pub fn is_postmaster(process: &Process, data_dir: DirId) -> bool {
+    let is_candidate = |process: &Process| process.is_alive() && process.serves(data_dir) && !process.is_backend();
     // A child that was just forked still has its parent's command line.
-    fits(process) && !Process::read(process.parent).is_some_and(|parent| fits(&parent))
+    is_candidate(process) && !Process::read(process.parent).is_some_and(|parent| is_candidate(&parent))
 }
 
 fn parse_stat(line: &str) -> Option<Process> {
@@ -293,32 +293,32 @@ mod tests {
     }
 
     #[test]
-    fn this_test_is_no_server() {
-        let own = Process::read(std::process::id().cast_signed()).expect("this process");
-        let folder = FolderId::of(&std::env::current_dir().expect("a directory")).expect("its identity");
-        assert!(!own.serves(folder));
-        assert!(own.still_alive());
+    fn test_process_is_not_a_server() {
+        let this_process = Process::read(std::process::id().cast_signed()).expect("this process");
+        let dir = DirId::of(&std::env::current_dir().expect("a directory")).expect("its identity");
+        assert!(!this_process.serves(dir));
+        assert!(this_process.still_alive());
     }
 
     #[test]
     fn a_directory_that_reuses_an_inode_is_a_different_one() {
-        let born_at = |seconds: Option<u64>| FolderId {
+        let born_at = |seconds: Option<u64>| DirId {
             device: 1,
             inode: 2,
             birth: seconds.map(Duration::from_secs),
         };
         assert!(born_at(Some(5)).matches(&born_at(Some(5))));
         assert!(!born_at(Some(5)).matches(&born_at(Some(6))));
-        let released: FolderId =
+        let released: DirId =
             serde_json::from_str(r#"{"device":1,"inode":2}"#).expect("the format of 0.3.0");
         assert!(released.matches(&born_at(Some(6))));
-        assert!(!released.matches(&FolderId { inode: 3, ..released }));
+        assert!(!released.matches(&DirId { inode: 3, ..released }));
     }
 
     const LINE: &str = "4242 (a) b (c) S 17 4242 4242 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 1 0 98765 1 1 1";
 
     #[test]
-    fn a_process_whose_name_is_no_text_is_seen() {
+    fn parses_a_name_that_is_not_utf8() {
         // The kernel truncates names to 15 bytes, even within a character.
         let line = b"4242 (\xc3\xa4\xc3) S 17 4242 4242 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 1 0 98765 1 1 1";
         let process = parse_stat(&String::from_utf8_lossy(line)).expect("a well-formed line");
@@ -327,14 +327,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_name_hides_a_process_or_makes_it_another(name in mangled::any_text(0..16)) {
+        fn process_name_never_affects_parsing(name in mangled::any_text(0..16)) {
             let line = LINE.replacen("a) b (c", &name, 1);
             let found = parse_stat(&line);
             prop_assert_eq!(found, parse_stat(LINE));
         }
 
         #[test]
-        fn a_mangled_line_is_a_process_with_all_its_numbers_or_none(
+        fn mangled_line_is_parsed_fully_or_rejected(
             line in prop_oneof![mangled::any_text(0..120), mangled::text(LINE)],
         ) {
             if let Some(process) = parse_stat(&line) {

@@ -10,17 +10,17 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
 /// How much of a program's output is kept for error messages.
-const KEPT_OUTPUT: usize = 16 << 10;
+const KEPT_OUTPUT_BYTES: usize = 16 << 10;
 
 /// Longer lines are split.
-const LINE_MAX: usize = 64 << 10;
+const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// A program to run as the server's user.
 pub struct Program {
     name: &'static str,
     /// The program's directory, if it is not that of the server's binaries.
-    folder: Option<PathBuf>,
-    within: Option<PathBuf>,
+    bin_dir: Option<PathBuf>,
+    working_dir: Option<PathBuf>,
     args: Vec<OsString>,
     env: Vec<(&'static str, String)>,
 }
@@ -29,8 +29,8 @@ impl Program {
     pub fn new(name: &'static str) -> Program {
         Program {
             name,
-            folder: None,
-            within: None,
+            bin_dir: None,
+            working_dir: None,
             args: Vec::new(),
             env: Vec::new(),
         }
@@ -38,14 +38,14 @@ impl Program {
 
     /// Runs the program from another version's binary directory.
     #[must_use]
-    pub fn of(mut self, folder: &Path) -> Program {
-        self.folder = Some(folder.to_owned());
+    pub fn with_bin_dir(mut self, dir: &Path) -> Program {
+        self.bin_dir = Some(dir.to_owned());
         self
     }
 
     #[must_use]
-    pub fn within(mut self, folder: &Path) -> Program {
-        self.within = Some(folder.to_owned());
+    pub fn with_working_dir(mut self, dir: &Path) -> Program {
+        self.working_dir = Some(dir.to_owned());
         self
     }
 
@@ -78,17 +78,17 @@ impl Instance {
         program: Program,
         mut progress: impl FnMut(&str) -> bool + Send,
     ) -> Result<String, PgError> {
-        let path = match &program.folder {
-            Some(folder) => folder.join(program.name),
+        let path = match &program.bin_dir {
+            Some(dir) => dir.join(program.name),
             None => self.binaries().program(program.name),
         };
-        let process = |action: &str| {
+        let process_error = |action: &str| {
             let action = format!("{action} {}", path.display());
             move |source| PgError::Process { action, source }
         };
-        let log = self.transcript(program.name);
+        let log = self.transcript_path(program.name);
         let mut transcript = std::fs::File::create(&log).map_err(PgError::file("create", &log))?;
-        let (reader, writer) = std::io::pipe().map_err(process("open a pipe for"))?;
+        let (reader, writer) = std::io::pipe().map_err(process_error("open a pipe for"))?;
         let mut command = self.account().command(&path, |_| {});
         command
             .args(&program.args)
@@ -98,23 +98,23 @@ impl Instance {
             .envs(program.env.iter().map(|(k, v)| (k, v)));
         command
             .stdin(Stdio::null())
-            .stdout(writer.try_clone().map_err(process("open a pipe for"))?)
+            .stdout(writer.try_clone().map_err(process_error("open a pipe for"))?)
             .stderr(writer);
-        if let Some(folder) = &program.within {
-            command.current_dir(folder);
+        if let Some(dir) = &program.working_dir {
+            command.current_dir(dir);
         }
         let mut command = tokio::process::Command::from(command);
-        let mut child = command.kill_on_drop(true).spawn().map_err(process("start"))?;
+        let mut child = command.kill_on_drop(true).spawn().map_err(process_error("start"))?;
         // The command holds the write end of the pipe, which must be closed for the output to end.
         drop(command);
         let mut reader =
-            pipe::Receiver::from_owned_fd(OwnedFd::from(reader)).map_err(process("read from"))?;
-        let mut lines = Lines::default();
+            pipe::Receiver::from_owned_fd(OwnedFd::from(reader)).map_err(process_error("read from"))?;
+        let mut lines = LineSplitter::default();
         let mut output = String::new();
         let mut buffer = vec![0; 8192];
         loop {
-            let length = reader.read(&mut buffer).await.map_err(process("read from"))?;
-            for line in lines.take(&buffer[..length]) {
+            let length = reader.read(&mut buffer).await.map_err(process_error("read from"))?;
+            for line in lines.feed(&buffer[..length]) {
                 if progress(&line) {
                     continue;
                 }
@@ -128,11 +128,11 @@ impl Instance {
                 break;
             }
         }
-        let status = child.wait().await.map_err(process("wait for"))?;
+        let status = child.wait().await.map_err(process_error("wait for"))?;
         if status.success() {
             return Ok(output);
         }
-        let said: Vec<&str> = output
+        let last_lines: Vec<&str> = output
             .lines()
             .rev()
             .filter(|line| !line.trim().is_empty())
@@ -141,32 +141,32 @@ impl Instance {
         Err(PgError::Program {
             program: program.name,
             status: status.to_string(),
-            said: said.into_iter().rev().collect::<Vec<_>>().join(" | "),
+            output: last_lines.into_iter().rev().collect::<Vec<_>>().join(" | "),
             advice: advice(&output),
             log,
         })
     }
 
-    pub(crate) fn transcript(&self, program: &str) -> PathBuf {
+    pub(crate) fn transcript_path(&self, program: &str) -> PathBuf {
         self.config().state_dir.join(format!("{program}.log"))
     }
 }
 
 /// Splits output at line ends and at the carriage returns of progress reports.
 #[derive(Default)]
-struct Lines {
+struct LineSplitter {
     rest: Vec<u8>,
 }
 
-impl Lines {
+impl LineSplitter {
     /// Returns the lines that `bytes` completes. An empty slice marks the end of the output, and completes the last
     /// line.
-    fn take(&mut self, bytes: &[u8]) -> Vec<String> {
+    fn feed(&mut self, bytes: &[u8]) -> Vec<String> {
         self.rest.extend_from_slice(bytes);
         let complete = match self.rest.iter().rposition(|byte| matches!(byte, b'\n' | b'\r')) {
             _ if bytes.is_empty() => self.rest.len(),
             Some(last) => last + 1,
-            None if self.rest.len() > LINE_MAX => self.rest.len(),
+            None if self.rest.len() > MAX_LINE_BYTES => self.rest.len(),
             None => return Vec::new(),
         };
         let taken: Vec<u8> = self.rest.drain(..complete).collect();
@@ -180,13 +180,13 @@ impl Lines {
 }
 
 fn trim_front(output: &mut String) {
-    if output.len() > 2 * KEPT_OUTPUT {
-        let from = (output.len() - KEPT_OUTPUT..).find(|at| output.is_char_boundary(*at));
+    if output.len() > 2 * KEPT_OUTPUT_BYTES {
+        let from = (output.len() - KEPT_OUTPUT_BYTES..).find(|at| output.is_char_boundary(*at));
         output.drain(..from.unwrap_or(0));
     }
 }
 
-const GONE: &str =
+const WAL_GONE_ADVICE: &str =
     "the WAL back to the point of divergence is no longer available, so the node will be reinitialized";
 
 /// Returns a hint for common failures, recognized by the programs' messages in the C locale.
@@ -218,11 +218,11 @@ fn advice(output: &str) -> &'static str {
              directories; change the owner of the reported file or move it away, and check its parent \
              directories",
         ),
-        ("could not open file", GONE),
-        ("could not find previous WAL record", GONE),
+        ("could not open file", WAL_GONE_ADVICE),
+        ("could not find previous WAL record", WAL_GONE_ADVICE),
     ];
-    let known = causes.iter().find(|(sign, _)| output.contains(sign));
-    known.map_or("check the program's output", |(_, advice)| advice)
+    let cause = causes.iter().find(|(pattern, _)| output.contains(pattern));
+    cause.map_or("check the program's output", |(_, advice)| advice)
 }
 
 #[cfg(test)]
@@ -232,15 +232,15 @@ mod tests {
 
     #[test]
     fn output_is_split_at_progress_reports_too() {
-        let mut lines = Lines::default();
-        assert_eq!(lines.take(b"  1/10 kB\r  2/"), vec!["  1/10 kB"]);
-        assert_eq!(lines.take(b"10 kB\r\ndone"), vec!["  2/10 kB"]);
-        assert_eq!(lines.take(b""), vec!["done"]);
-        assert!(lines.take(b"").is_empty());
+        let mut lines = LineSplitter::default();
+        assert_eq!(lines.feed(b"  1/10 kB\r  2/"), vec!["  1/10 kB"]);
+        assert_eq!(lines.feed(b"10 kB\r\ndone"), vec!["  2/10 kB"]);
+        assert_eq!(lines.feed(b""), vec!["done"]);
+        assert!(lines.feed(b"").is_empty());
     }
 
     #[test]
-    fn a_full_disk_is_told_from_a_wrong_password() {
+    fn advice_matches_the_cause() {
         assert!(advice("write failed: No space left on device").contains("space"));
         let unreadable = "could not open file \"./postgresql.conf.2024\": Permission denied";
         assert!(advice(unreadable).contains("owner"));
@@ -248,20 +248,20 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_never_ends_its_line_takes_no_more_memory_than_one_line_may() {
-        let mut lines = Lines::default();
+    fn unterminated_line_uses_bounded_memory() {
+        let mut lines = LineSplitter::default();
         let mut taken = 0;
         for _ in 0..100 {
-            taken += lines.take(&[b'x'; 8192]).iter().map(String::len).sum::<usize>();
-            assert!(lines.rest.len() <= LINE_MAX);
+            taken += lines.feed(&[b'x'; 8192]).iter().map(String::len).sum::<usize>();
+            assert!(lines.rest.len() <= MAX_LINE_BYTES);
         }
-        taken += lines.take(b"").iter().map(String::len).sum::<usize>();
+        taken += lines.feed(b"").iter().map(String::len).sum::<usize>();
         assert_eq!(taken, 100 * 8192, "nothing is lost");
     }
 
     proptest! {
         #[test]
-        fn lines_are_the_same_however_the_output_comes_in_pieces(
+        fn lines_do_not_depend_on_chunking(
             output in prop_oneof![
                 proptest::collection::vec(any::<u8>(), 0..300),
                 mangled::bytes("  1/10 kB\r  2/10 kB\r\npg_basebackup: warning: ä\ndone".as_bytes()),
@@ -271,24 +271,24 @@ mod tests {
             let mut ends: Vec<usize> = ends.iter().map(|end| end.index(output.len() + 1)).collect();
             ends.push(output.len());
             ends.sort_unstable();
-            let (mut lines, mut found, mut from) = (Lines::default(), Vec::new(), 0);
+            let (mut lines, mut found, mut from) = (LineSplitter::default(), Vec::new(), 0);
             for end in ends {
                 if end > from {
-                    found.extend(lines.take(&output[from..end]));
+                    found.extend(lines.feed(&output[from..end]));
                     from = end;
                 }
             }
-            found.extend(lines.take(b""));
-            let whole: Vec<String> = output
+            found.extend(lines.feed(b""));
+            let expected: Vec<String> = output
                 .split(|byte| matches!(byte, b'\n' | b'\r'))
                 .filter(|line| !line.is_empty())
                 .map(|line| String::from_utf8_lossy(line).into_owned())
                 .collect();
-            prop_assert_eq!(found, whole);
+            prop_assert_eq!(found, expected);
         }
 
         #[test]
-        fn what_is_kept_of_the_output_is_its_end_and_bounded(
+        fn keeps_a_bounded_tail_of_the_output(
             pieces in proptest::collection::vec((mangled::any_text(0..9), 1..2_000_usize), 0..12),
         ) {
             let (mut kept, mut all) = (String::new(), String::new());
@@ -297,7 +297,7 @@ mod tests {
                 kept.push_str(piece);
                 all.push_str(piece);
                 trim_front(&mut kept);
-                prop_assert!(kept.len() <= 2 * KEPT_OUTPUT && all.ends_with(&kept));
+                prop_assert!(kept.len() <= 2 * KEPT_OUTPUT_BYTES && all.ends_with(&kept));
             }
         }
     }

@@ -5,9 +5,9 @@ use crate::{Instance, PgError};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Less than a page is a log line or a wakeup, not work.
-const PAGE: u64 = 8_192;
+const PAGE_BYTES: u64 = 8_192;
 
 #[derive(Debug, Clone, Default)]
 struct Sample {
@@ -35,7 +35,7 @@ impl Sample {
     fn advanced_since(&self, before: &Sample) -> bool {
         let woke = self.sleeps > before.sleeps;
         let wrote = match before.written.zip(self.written) {
-            Some((before, now)) => now >= before + PAGE,
+            Some((before, now)) => now >= before + PAGE_BYTES,
             // A kernel without I/O accounting.
             None => woke,
         };
@@ -71,7 +71,7 @@ impl WriteProgress {
 
     /// The time since the last progress.
     pub(crate) fn stalled_for(&mut self, instance: &Instance) -> Duration {
-        if self.sampled.elapsed() >= SAMPLE_EVERY {
+        if self.sampled.elapsed() >= SAMPLE_INTERVAL {
             let roles = self.roles;
             for process in instance.children().iter().filter(|child| child.is_one_of(roles)) {
                 let mut sample = Sample::of(process);
@@ -97,20 +97,20 @@ impl Instance {
     /// Those of `work`, and [`PgError::Deadline`] after `stall` without progress.
     pub async fn while_writing<T>(
         &self,
-        doing: &'static str,
+        action: &'static str,
         stall: Duration,
         work: impl Future<Output = Result<T, PgError>>,
     ) -> Result<T, PgError> {
         let stalled = async {
             let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
             while progress.stalled_for(self) < stall {
-                tokio::time::sleep(SAMPLE_EVERY).await;
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
             }
         };
         tokio::select! {
             result = work => result,
             () = stalled => Err(PgError::Deadline {
-                doing,
+                action,
                 after: stall,
                 why: "the server made no progress; check its log and its disk".to_owned(),
             }),
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_and_completing_io_are_progress_but_polling_and_a_hung_disk_are_not() {
+    fn only_writes_and_completing_io_are_progress() {
         let sample = |written, sleeps, waits_for_io| Sample {
             written: Some(written),
             sleeps: Some(sleeps),
@@ -131,7 +131,7 @@ mod tests {
             ..Sample::default()
         };
         let before = sample(0, 1, false);
-        assert!(sample(PAGE, 1, false).advanced_since(&before));
+        assert!(sample(PAGE_BYTES, 1, false).advanced_since(&before));
         assert!(sample(0, 2, true).advanced_since(&before));
         assert!(!sample(100, 50, false).advanced_since(&before));
         assert!(!sample(0, 1, true).advanced_since(&before));

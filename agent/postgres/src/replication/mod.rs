@@ -1,8 +1,8 @@
 //! Replication slots, and connections to other servers.
 
-pub(crate) mod following;
+pub(crate) mod stream_monitor;
 pub(crate) mod logical_slots;
-pub(crate) mod outside_slots;
+pub(crate) mod external_slots;
 pub(crate) mod remote_target;
 pub(crate) mod site_probe;
 pub(crate) mod slots;

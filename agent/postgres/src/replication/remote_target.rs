@@ -15,11 +15,11 @@ impl Instance {
         if server.outside {
             let credentials = self.credentials();
             return self
-                .site_target(&server.host, server.port, user, &credentials.outside)
+                .site_target(&server.host, server.port, user, &credentials.source_tls_options)
                 .await;
         }
         let target = Target::tcp(&server.host, server.port, user);
-        Ok(match self.tls_to(server) {
+        Ok(match self.verifier_for(server) {
             Some(tls) => target.with_tls(tls),
             None => target,
         })
@@ -37,8 +37,8 @@ impl Instance {
         tls: &BTreeMap<String, String>,
     ) -> Result<Target, PgError> {
         let options = site_options(host, port, tls, &self.config().data_dir);
-        let environment = Environment::of([], user, &self.account().home);
-        self.off_thread(move |_| {
+        let environment = Environment::new([], user, &self.account().home);
+        self.run_blocking(move |_| {
             let target = options
                 .and_then(|given| Target::resolve(&given, &environment))
                 .map_err(|error| PgError::Setting {
@@ -60,7 +60,7 @@ fn site_options(
     stored: &BTreeMap<String, String>,
     data_dir: &Path,
 ) -> Result<Options, ConninfoError> {
-    let mut options = Options::of_pairs([("host", host), ("port", port.to_string().as_str())])?;
+    let mut options = Options::from_pairs([("host", host), ("port", port.to_string().as_str())])?;
     for (name, value) in stored.iter().filter(|(_, value)| !value.is_empty()) {
         let value = match FILE_OPTIONS.contains(&name.as_str()) && value != "system" {
             true => data_dir.join(value).display().to_string(),
@@ -79,7 +79,7 @@ mod tests {
     fn the_options_of_follows_apply_to_the_agents_logins() {
         let text = "host=a user=u password=p sslmode=verify-full sslrootcert=ca.crt channel_binding=require \
                     require_auth=scram-sha-256 connect_timeout=7 target_session_attrs=read-write";
-        let site = agent_ports::other_site::read(text, "").expect("valid");
+        let site = agent_ports::source_conninfo::parse(text, "").expect("valid");
         let options = site_options("a", 5432, &site.tls, Path::new("/data")).expect("valid");
         let target = Target::resolve(&options, &Environment::isolated()).expect("valid");
         for (name, value) in [

@@ -3,9 +3,9 @@
 //! The probe logs in as the WAL receiver does, so it needs no further `pg_hba.conf` entry.
 
 use crate::Instance;
-use crate::configuration::owned_settings::STANDBY_CLUSTER;
-use agent_core::cluster::OtherSite;
-use agent_core::handover::{RemoteServer, RemoteState};
+use crate::configuration::owned_settings::STANDBY_CLUSTER_PARAMETER;
+use agent_core::cluster::SourceSite;
+use agent_core::site_handover::{RemoteServer, RemoteState};
 use agent_core::pg::{Position, SystemId, TimelineId};
 use futures::future::join_all;
 use pg_client::{Error, Target};
@@ -20,7 +20,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Instance {
     /// Probes all servers of `site` concurrently.
-    pub async fn probe_site(&self, site: &OtherSite) -> Vec<RemoteServer> {
+    pub async fn probe_site(&self, site: &SourceSite) -> Vec<RemoteServer> {
         join_all(site.servers.iter().map(|(host, port)| async move {
             let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), *port))).await;
             let state = match connected.map(|stream| stream.map(drop)) {
@@ -36,7 +36,7 @@ impl Instance {
         .await
     }
 
-    async fn identify_remote(&self, site: &OtherSite, host: &str, port: u16) -> RemoteState {
+    async fn identify_remote(&self, site: &SourceSite, host: &str, port: u16) -> RemoteState {
         let probe = Box::pin(async {
             let target = self
                 .site_target(host, port, &site.user, &site.tls)
@@ -62,7 +62,7 @@ async fn identify(target: &Target) -> Result<RemoteState, Error> {
     let mut server = target.connect().await.map_err(|error| error.last)?;
     let identity = server.command("IDENTIFY_SYSTEM").await?.concat();
     let read_only = server.value("SHOW transaction_read_only").await?;
-    let may_fail_over = match server.value(&format!("SHOW {STANDBY_CLUSTER}")).await {
+    let may_fail_over = match server.value(&format!("SHOW {STANDBY_CLUSTER_PARAMETER}")).await {
         Ok(value) => value == "off",
         // pgctl does not manage this server.
         Err(error) if error.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => false,

@@ -12,17 +12,17 @@ use std::time::Duration;
 pub use agent_core::view::SLOT_PREFIX;
 
 /// The name prefix of a major upgrade's slots.
-pub const UPGRADE_SLOTS: &str = "upgrade_";
+pub const UPGRADE_SLOT_PREFIX: &str = "upgrade_";
 /// PostgreSQL's limit on the length of a name, in bytes.
 const NAME_MAX: usize = 63;
-const DOING: &str = "synchronize the replication slots";
-const WITHIN: Duration = Duration::from_secs(5);
+const ACTION: &str = "synchronize the replication slots";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Instance {
     /// Returns all persistent physical slots of the server.
     pub async fn slots(&self) -> Result<Vec<SlotView>, PgError> {
-        let session = self.session(&[], WITHIN).await?;
-        read(&session).await
+        let session = self.session(&[], SQL_TIMEOUT).await?;
+        read_physical_slots(&session).await
     }
 
     /// Makes the agent's slots match `wanted`.
@@ -35,45 +35,45 @@ impl Instance {
     /// Fails for a name that is invalid or lacks the agent's prefix, and if the server refuses, for example because all
     /// `max_replication_slots` are in use.
     pub async fn ensure_slots(&self, wanted: &BTreeMap<String, Option<Lsn>>) -> Result<(), PgError> {
-        self.keep_slots(wanted, None).await
+        self.maintain_slots(wanted, None).await
     }
 
-    /// Like [`Instance::ensure_slots`]. On a standby, it also copies `outside`, the primary's slots for external
+    /// Like [`Instance::ensure_slots`]. On a standby, it also copies `external`, the primary's slots for external
     /// receivers, if they are known.
-    pub async fn keep_slots(
+    pub async fn maintain_slots(
         &self,
         wanted: &BTreeMap<String, Option<Lsn>>,
-        outside: Option<&BTreeMap<String, Lsn>>,
+        external: Option<&BTreeMap<String, Lsn>>,
     ) -> Result<(), PgError> {
         for name in wanted.keys() {
             check_name(name)?;
         }
-        let session = self.session(&[], WITHIN).await?;
-        let ends = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END, \
+        let session = self.session(&[], SQL_TIMEOUT).await?;
+        let positions = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END, \
                     CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END";
-        let ends = session.rows(DOING, ends, WITHIN).await?;
-        let mut ends = ends.into_iter().flatten().map(|end| end?.parse::<Lsn>().ok());
-        let (replayed, written) = (ends.next().flatten(), ends.next().flatten());
-        let mut present = read(&session).await?;
-        self.note_outside_slots(replayed.is_none().then_some(&present))?;
+        let positions = session.rows(ACTION, positions, SQL_TIMEOUT).await?;
+        let mut positions = positions.into_iter().flatten().map(|end| end?.parse::<Lsn>().ok());
+        let (replayed, written) = (positions.next().flatten(), positions.next().flatten());
+        let mut present = read_physical_slots(&session).await?;
+        self.record_external_slots(replayed.is_none().then_some(&present))?;
         for slot in present
             .iter()
             .filter(|slot| slot.name.starts_with(SLOT_PREFIX) && !slot.active)
         {
             if slot.lost || !wanted.contains_key(&slot.name) {
-                call(&session, "pg_drop_replication_slot", &[&slot.name], "").await?;
+                call_function(&session, "pg_drop_replication_slot", &[&slot.name], "").await?;
             }
         }
         present.retain(|slot| slot.active || !slot.lost);
         for (name, position) in wanted {
             match present.iter().find(|slot| slot.name == *name) {
-                None => call(&session, "pg_create_physical_replication_slot", &[name], ", true").await?,
+                None => call_function(&session, "pg_create_physical_replication_slot", &[name], ", true").await?,
                 Some(slot) => {
                     let target = (*position)
                         .min(replayed.or(written))
                         .filter(|target| slot.restart_lsn < Some(*target));
                     if let Some(target) = target.filter(|_| !slot.active && slot.restart_lsn.is_some()) {
-                        call(
+                        call_function(
                             &session,
                             "pg_replication_slot_advance",
                             &[name, &target.to_string()],
@@ -85,13 +85,13 @@ impl Instance {
             }
         }
         if let Some(replayed) = replayed {
-            for slot in present.iter().filter(|slot| slot.holds_rows && !slot.active) {
+            for slot in present.iter().filter(|slot| slot.holds_xmin && !slot.active) {
                 if slot.name.starts_with(SLOT_PREFIX) {
-                    self.release_rows(&slot.name, replayed).await?;
+                    self.clear_slot_xmin(&slot.name, replayed).await?;
                 }
             }
-            if let Some(outside) = outside {
-                self.copy_outside_slots(&session, &present, outside, replayed)
+            if let Some(external) = external {
+                self.copy_external_slots(&session, &present, external, replayed)
                     .await?;
             }
         }
@@ -99,7 +99,7 @@ impl Instance {
     }
 
     /// Clears the `xmin` of a slot on a former primary. It would otherwise hold back vacuum on the new primary forever.
-    pub(crate) async fn release_rows(&self, slot: &str, at: Lsn) -> Result<(), PgError> {
+    pub(crate) async fn clear_slot_xmin(&self, slot: &str, at: Lsn) -> Result<(), PgError> {
         let config = self.config();
         let host = match config.listen_addresses.as_str() {
             "0.0.0.0" | "*" => "127.0.0.1",
@@ -111,49 +111,49 @@ impl Instance {
             &credentials.replication_user,
             credentials.replication_password.expose(),
         );
-        let told = async {
+        let feedback = async {
             let target = pg_client::Target::tcp(host, config.port, user);
             let server = Walsender::connect(target, password).await?;
-            server.needs_no_rows(slot, at).await
+            server.clear_xmin(slot, at).await
         };
-        told.await.map_err(|refusal| PgError::Sql {
-            doing: "clear the xmin of a former standby's replication slot",
-            why: format!("slot \"{slot}\": {refusal}"),
+        feedback.await.map_err(|error| PgError::Sql {
+            action: "clear the xmin of a former standby's replication slot",
+            why: format!("slot \"{slot}\": {error}"),
         })
     }
 }
 
-pub(crate) async fn call(
+pub(crate) async fn call_function(
     session: &Session,
     function: &str,
     arguments: &[&str],
-    more: &str,
+    extra_arguments: &str,
 ) -> Result<(), PgError> {
     let literals: Vec<String> = arguments.iter().map(|argument| sql_literal(argument)).collect();
-    let sql = format!("SELECT {function}({}{more})", literals.join(", "));
-    session.execute(DOING, &sql, WITHIN).await
+    let sql = format!("SELECT {function}({}{extra_arguments})", literals.join(", "));
+    session.execute(ACTION, &sql, SQL_TIMEOUT).await
 }
 
-async fn read(session: &Session) -> Result<Vec<SlotView>, PgError> {
+async fn read_physical_slots(session: &Session) -> Result<Vec<SlotView>, PgError> {
     let sql = "SELECT slot_name, active, restart_lsn, coalesce(wal_status = 'lost', false), \
                xmin IS NOT NULL FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary ORDER BY slot_name";
-    let rows = session.rows("read the replication slots", sql, WITHIN).await?;
+    let rows = session.rows("read the replication slots", sql, SQL_TIMEOUT).await?;
     let views = rows.into_iter().filter_map(|row| {
-        let [name, active, restart_lsn, lost, holds_rows] = <[Option<String>; 5]>::try_from(row).ok()?;
+        let [name, active, restart_lsn, lost, holds_xmin] = <[Option<String>; 5]>::try_from(row).ok()?;
         Some(SlotView {
             name: name?,
             active: active.as_deref() == Some("t"),
             restart_lsn: restart_lsn.and_then(|text| text.parse().ok()),
             lost: lost.as_deref() == Some("t"),
-            holds_rows: holds_rows.as_deref() == Some("t"),
+            holds_xmin: holds_xmin.as_deref() == Some("t"),
         })
     });
     Ok(views.collect())
 }
 
 fn check_name(name: &str) -> Result<(), PgError> {
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    if name.starts_with(SLOT_PREFIX) && name.len() <= NAME_MAX && name.chars().all(plain) {
+    let is_valid_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    if name.starts_with(SLOT_PREFIX) && name.len() <= NAME_MAX && name.chars().all(is_valid_char) {
         return Ok(());
     }
     Err(PgError::Setting {
@@ -169,16 +169,16 @@ mod tests {
     use super::check_name;
 
     #[test]
-    fn only_our_own_well_formed_names_are_taken() {
+    fn accepts_only_valid_names_with_the_prefix() {
         assert!(check_name("pgctl_n2").is_ok());
-        for wrong in [
+        for invalid in [
             "n2",
             "pgctl_N2",
             "pgctl_n-2",
             "pgctl_'; DROP",
             &format!("pgctl_{}", "x".repeat(60)),
         ] {
-            assert!(check_name(wrong).is_err(), "{wrong}");
+            assert!(check_name(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -6,10 +6,10 @@ use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use agent_core::view::Upstream;
 use std::time::{Duration, Instant};
 
-const SQL_WITHIN: Duration = Duration::from_secs(5);
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one attempt waits for the source's first checkpoint after its promotion. The checkpoint continues
 /// afterward, and the rewind is retried without limit.
-const CHECKPOINT_WITHIN: Duration = Duration::from_secs(60);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
 impl Instance {
@@ -22,7 +22,7 @@ impl Instance {
             Err(error) => return Err(error),
         };
         match self.control_data()? {
-            Some(control) => self.check_system(&session, from, control.file.system_id).await,
+            Some(control) => self.check_system_id(&session, from, control.file.system_id).await,
             None => Ok(()),
         }
     }
@@ -38,11 +38,11 @@ impl Instance {
         timeline: TimelineId,
         slots: &[String],
     ) -> Result<bool, PgError> {
-        let doing = "check the standbys of the source server";
+        let action = "check the standbys of the source server";
         let session = self.open_source(from).await?;
         let sql = "SELECT pg_current_wal_flush_lsn(), pg_walfile_name(pg_current_wal_flush_lsn()) \
                    WHERE NOT pg_is_in_recovery()";
-        let rows = session.rows(doing, sql, SQL_WITHIN).await?;
+        let rows = session.rows(action, sql, SQL_TIMEOUT).await?;
         let Some([Some(flushed), Some(segment)]) = rows.first().map(Vec::as_slice) else {
             return Ok(false);
         };
@@ -57,8 +57,8 @@ impl Instance {
             sql_literal(flushed)
         );
         let begun = Instant::now();
-        while begun.elapsed() < SQL_WITHIN {
-            let confirmed = session.rows(doing, &sql, SQL_WITHIN).await?;
+        while begun.elapsed() < SQL_TIMEOUT {
+            let confirmed = session.rows(action, &sql, SQL_TIMEOUT).await?;
             if confirmed
                 .iter()
                 .flatten()
@@ -73,10 +73,10 @@ impl Instance {
     }
 
     /// Connects to the source and waits until its control file is on the timeline that it writes.
-    pub(crate) async fn ask_source(&self, from: &Upstream, ours: SystemId) -> Result<Source, PgError> {
+    pub(crate) async fn inspect_rewind_source(&self, from: &Upstream, ours: SystemId) -> Result<RewindSource, PgError> {
         let session = self.open_source(from).await?;
-        self.check_system(&session, from, ours).await?;
-        let timeline = settled_timeline(&session).await?;
+        self.check_system_id(&session, from, ours).await?;
+        let timeline = checkpointed_timeline(&session).await?;
         let history = if timeline.0 <= 1 {
             TimelineHistory {
                 timeline,
@@ -87,19 +87,19 @@ impl Instance {
                 "SELECT convert_from(pg_read_binary_file('pg_wal/{:08X}.history', 0, 16777216, false), 'UTF8')",
                 timeline.0
             );
-            let doing = "read the history of the source's timeline";
-            let content = session.text(doing, &sql, SQL_WITHIN).await?.unwrap_or_default();
+            let action = "read the history of the source's timeline";
+            let content = session.text(action, &sql, SQL_TIMEOUT).await?.unwrap_or_default();
             TimelineHistory::parse(timeline, &content).ok_or_else(|| PgError::Sql {
-                doing,
+                action,
                 why: "the timeline history file is corrupt".to_owned(),
             })?
         };
-        Ok(Source { history })
+        Ok(RewindSource { history })
     }
 
     /// Returns the locations of the source's external tablespaces. If the source rejects the login, none are assumed: a
     /// base backup uses another role, and fails if a location is occupied.
-    pub(crate) async fn tablespaces_of(&self, from: &Upstream) -> Result<Vec<String>, PgError> {
+    pub(crate) async fn source_tablespaces(&self, from: &Upstream) -> Result<Vec<String>, PgError> {
         let session = match self.open_source(from).await {
             Ok(session) => session,
             Err(PgError::Connect { answered: true, .. }) => return Ok(Vec::new()),
@@ -107,7 +107,7 @@ impl Instance {
         };
         let sql = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE pg_tablespace_location(oid) LIKE '/%'";
         let rows = session
-            .rows("list the tablespaces of the source server", sql, SQL_WITHIN)
+            .rows("list the tablespaces of the source server", sql, SQL_TIMEOUT)
             .await?;
         Ok(rows.into_iter().flatten().flatten().collect())
     }
@@ -122,15 +122,15 @@ impl Instance {
             .with("application_name", "pgctl-agent");
         let to = format!("{}:{}", from.host, from.port);
         // A source cluster can use a key type that only OpenSSL supports. pg_basebackup then verifies the server.
-        Session::open_classifying(&target, to, SQL_WITHIN, from.outside).await
+        Session::open_classifying(&target, to, SQL_TIMEOUT, from.outside).await
     }
 
-    async fn check_system(&self, session: &Session, from: &Upstream, ours: SystemId) -> Result<(), PgError> {
+    async fn check_system_id(&self, session: &Session, from: &Upstream, ours: SystemId) -> Result<(), PgError> {
         let sql = "SELECT system_identifier FROM pg_control_system()";
-        let told = session
-            .text("read the system identifier of the source server", sql, SQL_WITHIN)
+        let text = session
+            .text("read the system identifier of the source server", sql, SQL_TIMEOUT)
             .await?;
-        let theirs = told
+        let theirs = text
             .and_then(|text| text.parse::<i64>().ok())
             .unwrap_or_default()
             .cast_unsigned();
@@ -151,19 +151,19 @@ impl Instance {
 }
 
 /// The facts that a rewind needs about its source.
-pub(crate) struct Source {
+pub(crate) struct RewindSource {
     pub(crate) history: TimelineHistory,
 }
 
 /// Returns the source's timeline, once its control file records the timeline that it is writing.
-async fn settled_timeline(session: &Session) -> Result<TimelineId, PgError> {
-    let doing = "wait for the source's first checkpoint on its timeline";
+async fn checkpointed_timeline(session: &Session) -> Result<TimelineId, PgError> {
+    let action = "wait for the source's first checkpoint on its timeline";
     let sql = "SELECT timeline_id, CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_lsn()) END, \
                current_setting('server_version_num')::int >= 150000 FROM pg_control_checkpoint()";
     let begun = Instant::now();
-    let mut asked = false;
+    let mut checkpoint_requested = false;
     loop {
-        let rows = session.rows(doing, sql, SQL_WITHIN).await?;
+        let rows = session.rows(action, sql, SQL_TIMEOUT).await?;
         let row = rows.first().map(Vec::as_slice).unwrap_or_default();
         let column = |index: usize| row.get(index).and_then(Option::as_deref);
         let recorded = TimelineId(column(0).and_then(|text| text.parse().ok()).unwrap_or_default());
@@ -171,16 +171,16 @@ async fn settled_timeline(session: &Session) -> Result<TimelineId, PgError> {
         if written.is_none_or(|written| written == recorded) {
             return Ok(recorded);
         }
-        if column(2) == Some("t") && !asked {
-            asked = true;
-            session.execute(doing, "CHECKPOINT", CHECKPOINT_WITHIN).await?;
+        if column(2) == Some("t") && !checkpoint_requested {
+            checkpoint_requested = true;
+            session.execute(action, "CHECKPOINT", CHECKPOINT_TIMEOUT).await?;
             continue;
         }
-        if begun.elapsed() > CHECKPOINT_WITHIN {
+        if begun.elapsed() > CHECKPOINT_TIMEOUT {
             let why = "run CHECKPOINT on the source, then try again".to_owned();
             return Err(PgError::Deadline {
-                doing,
-                after: CHECKPOINT_WITHIN,
+                action,
+                after: CHECKPOINT_TIMEOUT,
                 why,
             });
         }

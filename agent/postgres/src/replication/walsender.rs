@@ -8,35 +8,35 @@ use std::io;
 use std::time::Duration;
 
 /// The timeout for connecting, and for each response.
-const STEP: Duration = Duration::from_secs(3);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The name shown in `pg_stat_replication`. It matches no standby, so no commit waits for this connection.
-const APPLICATION: &str = "pgctl-enquiry";
+const APPLICATION_NAME: &str = "pgctl-enquiry";
 
 /// An error from a replication connection.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum WalSenderError {
     /// The server reported an error.
     #[error("{why} (SQLSTATE {sqlstate})")]
-    Answered { sqlstate: String, why: String },
+    Rejected { sqlstate: String, why: String },
     /// The server did not respond, or its response was invalid.
     #[error("{0}")]
-    Silent(String),
+    NoResponse(String),
 }
 
-impl From<io::Error> for Refusal {
-    fn from(error: io::Error) -> Refusal {
-        Refusal::Silent(error.to_string())
+impl From<io::Error> for WalSenderError {
+    fn from(error: io::Error) -> WalSenderError {
+        WalSenderError::NoResponse(error.to_string())
     }
 }
 
-impl From<Error> for Refusal {
-    fn from(error: Error) -> Refusal {
+impl From<Error> for WalSenderError {
+    fn from(error: Error) -> WalSenderError {
         match error {
-            Error::Server(error) => Refusal::Answered {
+            Error::Server(error) => WalSenderError::Rejected {
                 why: format!("{}{}", error.message, error.details),
                 sqlstate: error.sqlstate,
             },
-            other => Refusal::Silent(other.to_string()),
+            other => WalSenderError::NoResponse(other.to_string()),
         }
     }
 }
@@ -48,50 +48,50 @@ impl Walsender {
     ///
     /// # Errors
     /// If the server is unreachable or rejects the login.
-    pub async fn connect(target: Target, password: &str) -> Result<Walsender, Refusal> {
+    pub async fn connect(target: Target, password: &str) -> Result<Walsender, WalSenderError> {
         let target = target
             .with("password", password)
             .with("replication", "true")
-            .with("application_name", APPLICATION);
-        let connection = bounded("the server did not respond", Box::pin(target.connect())).await?;
+            .with("application_name", APPLICATION_NAME);
+        let connection = with_timeout("the server did not respond", Box::pin(target.connect())).await?;
         Ok(Walsender(connection.map_err(|error| error.last)?))
     }
 
     /// Runs a command and returns the first row of its result.
-    pub async fn row(&mut self, command: &str) -> Result<Vec<Option<String>>, Refusal> {
-        let rows = bounded("the server did not respond", self.0.command(command)).await??;
+    pub async fn row(&mut self, command: &str) -> Result<Vec<Option<String>>, WalSenderError> {
+        let rows = with_timeout("the server did not respond", self.0.command(command)).await??;
         rows.into_iter()
             .next()
-            .ok_or_else(|| Refusal::Silent(format!("no response to {command}")))
+            .ok_or_else(|| WalSenderError::NoResponse(format!("no response to {command}")))
     }
 
-    /// Checks that the server can stream from `start`. `more` means that it has WAL after that position.
+    /// Checks that the server can stream from `start`. `has_wal` means that it has WAL after that position.
     ///
     /// # Errors
     ///
     /// Fails if the server rejects the request, or fails to read that WAL.
-    pub async fn streams_from(mut self, start: Lsn, timeline: TimelineId, more: bool) -> Result<(), Refusal> {
+    pub async fn try_streaming(mut self, start: Lsn, timeline: TimelineId, has_wal: bool) -> Result<(), WalSenderError> {
         self.query(&format!("START_REPLICATION PHYSICAL {start} TIMELINE {timeline}"))
             .await?;
         loop {
             match self.next().await? {
                 // Streaming has started, but a removed segment is noticed only when the server reads it.
-                b'W' if more => {}
+                b'W' if has_wal => {}
                 b'd' if self.0.body().first() != Some(&b'w') => {}
                 // Streaming works, or the timeline has ended.
                 b'W' | b'd' | b'T' | b'c' => break,
-                other => return Err(unknown(other)),
+                other => return Err(unexpected_message(other)),
             }
         }
-        let mut end = BytesMut::new();
-        frontend::terminate(&mut end);
+        let mut terminate = BytesMut::new();
+        frontend::terminate(&mut terminate);
         // If this fails, the server notices the closed connection.
-        let _ = self.send(&end).await;
+        let _ = self.send(&terminate).await;
         Ok(())
     }
 
     /// Clears the `xmin` of `slot`, by sending empty hot standby feedback as its standby would.
-    pub async fn needs_no_rows(mut self, slot: &str, start: Lsn) -> Result<(), Refusal> {
+    pub async fn clear_xmin(mut self, slot: &str, start: Lsn) -> Result<(), WalSenderError> {
         self.query(&format!("START_REPLICATION SLOT {slot} PHYSICAL {start}"))
             .await?;
         while self.next().await? != b'W' {}
@@ -105,32 +105,32 @@ impl Walsender {
             match self.next().await? {
                 b'd' if self.0.body().first() == Some(&b'k') => return Ok(()),
                 b'd' => {}
-                other => return Err(unknown(other)),
+                other => return Err(unexpected_message(other)),
             }
         }
     }
 
-    async fn query(&mut self, text: &str) -> Result<(), Refusal> {
+    async fn query(&mut self, text: &str) -> Result<(), WalSenderError> {
         let mut message = BytesMut::new();
         frontend::query(text, &mut message)?;
         self.send(&message).await
     }
 
-    async fn send(&mut self, message: &[u8]) -> Result<(), Refusal> {
-        Ok(bounded("could not send data to the server", self.0.send(message)).await??)
+    async fn send(&mut self, message: &[u8]) -> Result<(), WalSenderError> {
+        Ok(with_timeout("could not send data to the server", self.0.send(message)).await??)
     }
 
     /// Reads the next message and returns its type.
-    async fn next(&mut self) -> Result<u8, Refusal> {
-        Ok(bounded("the server sent no further data", self.0.receive()).await??)
+    async fn next(&mut self) -> Result<u8, WalSenderError> {
+        Ok(with_timeout("the server sent no further data", self.0.receive()).await??)
     }
 }
 
-async fn bounded<T>(why: &str, step: impl Future<Output = T>) -> Result<T, Refusal> {
-    let late = |_| Refusal::Silent(format!("{why} within {} s", STEP.as_secs()));
-    tokio::time::timeout(STEP, step).await.map_err(late)
+async fn with_timeout<T>(why: &str, step: impl Future<Output = T>) -> Result<T, WalSenderError> {
+    let timed_out = |_| WalSenderError::NoResponse(format!("{why} within {} s", STEP_TIMEOUT.as_secs()));
+    tokio::time::timeout(STEP_TIMEOUT, step).await.map_err(timed_out)
 }
 
-fn unknown(kind: u8) -> Refusal {
+fn unexpected_message(kind: u8) -> WalSenderError {
     Error::unexpected(kind).into()
 }

@@ -1,15 +1,15 @@
 //! Starts the server.
 
 use crate::data_directory::control_file::ControlData;
-use crate::data_directory::data_dir::Condition;
+use crate::data_directory::data_dir::DataDirCondition;
 use crate::{Instance, PgError, ServerConf, data_directory::durable_file, processes::postmaster};
 use agent_core::pg::ControlState;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(2);
 /// How long a new server may take to lock its data directory, or a previous one to exit.
-const LOCKED_WITHIN: Duration = Duration::from_secs(30);
-const ORPHANS_GONE_WITHIN: Duration = Duration::from_secs(5);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file that makes a server start as a standby.
 pub(crate) const STANDBY_SIGNAL: &str = "standby.signal";
 
@@ -24,38 +24,38 @@ impl Instance {
     /// Fails if the data directory is unusable, a server is already running, or the server exits immediately. The error
     /// then includes the end of its log.
     pub async fn start(&self, conf: &ServerConf) -> Result<(), PgError> {
-        let mut result = self.start_unnoted(conf).await;
-        if matches!(result, Err(PgError::StartFailed { .. })) && self.leave_refused_out(conf).await? {
-            result = self.start_unnoted(conf).await;
+        let mut result = self.start_inner(conf).await;
+        if matches!(result, Err(PgError::StartFailed { .. })) && self.disable_rejected_settings_async(conf).await? {
+            result = self.start_inner(conf).await;
         }
-        self.note(result)
+        self.record_result(result)
     }
 
     /// Disables the settings that PostgreSQL rejects, on a blocking thread. Returns whether there were any.
-    pub(crate) async fn leave_refused_out(&self, conf: &ServerConf) -> Result<bool, PgError> {
+    pub(crate) async fn disable_rejected_settings_async(&self, conf: &ServerConf) -> Result<bool, PgError> {
         let (instance, conf) = (self.clone(), conf.clone());
-        let asking = tokio::task::spawn_blocking(move || instance.put_refused_out_of_force(&conf));
-        asking.await.map_err(|error| PgError::Process {
+        let task = tokio::task::spawn_blocking(move || instance.disable_rejected_settings(&conf));
+        task.await.map_err(|error| PgError::Process {
             action: "run postgres to check the configuration".to_owned(),
             source: std::io::Error::other(error),
         })?
     }
 
-    async fn start_unnoted(&self, conf: &ServerConf) -> Result<(), PgError> {
+    async fn start_inner(&self, conf: &ServerConf) -> Result<(), PgError> {
         self.adopt().await;
         if let Some(running) = self.process().current() {
             // A server that was just stopped or killed may still appear to be running.
-            if !running.is_stopping() && !self.target().has_struck(running.pid) {
+            if !running.is_stopping() && !self.target().was_killed(running.pid) {
                 return Err(PgError::StillRunning {
-                    doing: "start the server",
+                    action: "start the server",
                     pid: running.pid,
                 });
             }
-            self.wait_exit(LOCKED_WITHIN).await?;
+            self.wait_exit(STARTUP_TIMEOUT).await?;
         }
         if let Some(job) = self.job() {
             return Err(PgError::Busy {
-                doing: "start the server",
+                action: "start the server",
                 job: job.to_owned(),
             });
         }
@@ -66,7 +66,7 @@ impl Instance {
         }
         let prepare = async || {
             let conf = conf.clone();
-            self.off_thread(move |instance| instance.prepare_start(&conf))
+            self.run_blocking(move |instance| instance.prepare_start(&conf))
                 .await
         };
         prepare().await?;
@@ -74,10 +74,10 @@ impl Instance {
             prepare().await?;
         }
         let pid = self.spawn_server(conf)?;
-        if let Err(source) = self.note_identity(pid, true, LOCKED_WITHIN).await {
+        if let Err(source) = self.record_identity(pid, true, STARTUP_TIMEOUT).await {
             // The server is still a standby, and must not survive without a recorded identity.
             let killer = self.killer();
-            let _ = tokio::task::spawn_blocking(move || killer.kill(ORPHANS_GONE_WITHIN)).await;
+            let _ = tokio::task::spawn_blocking(move || killer.kill(KILL_TIMEOUT)).await;
             return Err(PgError::Process {
                 action: "record the started server in the agent's state_dir".to_owned(),
                 source,
@@ -85,7 +85,7 @@ impl Instance {
         }
         self.set_confirmed(None);
         self.memory().settings_changed();
-        self.wait_locked(pid).await
+        self.wait_for_lock_file(pid).await
     }
 
     fn prepare_start(&self, conf: &ServerConf) -> Result<(), PgError> {
@@ -95,18 +95,18 @@ impl Instance {
             why,
         };
         match self.condition() {
-            Condition::Usable => {}
-            Condition::Absent => return Err(unusable(crate::data_directory::data_dir::NO_DATA.to_owned())),
-            Condition::HalfRewound(why) | Condition::Unusable(why) => return Err(unusable(why)),
+            DataDirCondition::Usable => {}
+            DataDirCondition::Absent => return Err(unusable(crate::data_directory::data_dir::NO_DATA.to_owned())),
+            DataDirCondition::HalfRewound(why) | DataDirCondition::Unusable(why) => return Err(unusable(why)),
         }
-        self.end_remains()?;
+        self.kill_leftover_processes()?;
         self.remove_stale_locks()?;
         self.prepare_socket_dir()?;
-        self.note_wal_place()?;
+        self.record_wal_location()?;
         crate::configuration::hba_repair::restore_ownership(data_dir);
         self.clean_auto_conf(conf)?;
-        self.refuse_rules_of_the_last_start()?;
-        self.place_logical_slots()?;
+        self.disable_hba_entries_of_failed_start()?;
+        self.install_staged_slots()?;
         self.choose_settings(conf);
         self.write_configuration(conf)?;
         let control = self.existing_control()?;
@@ -120,29 +120,29 @@ impl Instance {
 
     /// Kills the processes of an earlier server whose postmaster has exited or whose data directory was moved. They can
     /// no longer be controlled, but could still commit.
-    pub(crate) fn end_remains(&self) -> Result<(), PgError> {
-        if self.target().processes().is_ok_and(|left| left.is_empty()) {
+    pub(crate) fn kill_leftover_processes(&self) -> Result<(), PgError> {
+        if self.target().processes().is_ok_and(|processes| processes.is_empty()) {
             return Ok(());
         }
-        if let Some(why) = self.served_by_another() {
+        if let Some(why) = self.foreign_server_reason() {
             return Err(PgError::Unusable {
                 path: self.config().data_dir.clone(),
                 why,
             });
         }
-        let ended = self.killer().kill(ORPHANS_GONE_WITHIN);
-        let ended = ended.map_err(|failed| PgError::Unusable {
+        let report = self.killer().kill(KILL_TIMEOUT);
+        let report = report.map_err(|failed| PgError::Unusable {
             path: self.config().data_dir.clone(),
             why: format!("could not kill the remaining processes of a previous server: {failed}"),
         })?;
         tracing::warn!(
-            processes = crate::processes::kill::pid_list(&ended.killed),
+            processes = crate::processes::kill::pid_list(&report.killed),
             "killed the remaining processes of a previous server"
         );
         Ok(())
     }
 
-    async fn wait_locked(&self, pid: i32) -> Result<(), PgError> {
+    async fn wait_for_lock_file(&self, pid: i32) -> Result<(), PgError> {
         let begun = Instant::now();
         let path = self.config().data_dir.join("postmaster.pid");
         loop {
@@ -150,13 +150,13 @@ impl Instance {
                 return Ok(());
             }
             if self.process().pid() != Some(pid) {
-                let (said, log) = self.log_tail();
-                return Err(PgError::StartFailed { said, log });
+                let (output, log) = self.log_tail();
+                return Err(PgError::StartFailed { output, log });
             }
-            if begun.elapsed() > LOCKED_WITHIN {
+            if begun.elapsed() > STARTUP_TIMEOUT {
                 return Err(PgError::Deadline {
-                    doing: "start the server",
-                    after: LOCKED_WITHIN,
+                    action: "start the server",
+                    after: STARTUP_TIMEOUT,
                     why: format!("process {pid} has not locked its data directory; check for a stalled disk"),
                 });
             }
@@ -165,7 +165,7 @@ impl Instance {
     }
 }
 
-pub(crate) fn is_shut_down(control: &ControlData) -> bool {
+pub(crate) fn records_shutdown(control: &ControlData) -> bool {
     matches!(
         control.file.state,
         ControlState::ShutDown | ControlState::ShutDownInRecovery

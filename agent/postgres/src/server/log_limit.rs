@@ -5,28 +5,28 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-const ROTATE_WITHIN: Duration = Duration::from_secs(5);
+const ROTATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Appended to the name of a log that was closed early.
-const CLOSED: &str = ".closed-";
+const CLOSED_SUFFIX: &str = ".closed-";
 
 /// The logs to delete and to close.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Plan<'a> {
+struct TrimPlan<'a> {
     delete: Vec<&'a Path>,
     /// The log that is being written, if it has reached a quarter of the limit.
     close: Option<&'a Path>,
 }
 
 /// Decides what to do with `logs`, which are sorted newest first.
-fn plan(logs: &[(PathBuf, u64)], limit: u64) -> Plan<'_> {
+fn plan(logs: &[(PathBuf, u64)], limit: u64) -> TrimPlan<'_> {
     let is_named = |path: &Path, text: &str| {
         path.file_name()
             .is_some_and(|name| name.to_string_lossy().contains(text))
     };
     let current = logs
         .iter()
-        .find(|(path, _)| !is_named(path, CLOSED) && !is_named(path, "startup.log"));
-    let mut plan = Plan::default();
+        .find(|(path, _)| !is_named(path, CLOSED_SUFFIX) && !is_named(path, "startup.log"));
+    let mut plan = TrimPlan::default();
     let mut total = current.map_or(0, |(_, bytes)| *bytes);
     for log in logs.iter().filter(|log| Some(*log) != current) {
         total += log.1;
@@ -52,8 +52,8 @@ impl Instance {
                 Ok(Err(error)) => tracing::warn!(%error, "could not limit the size of the server's logs"),
                 Err(_) => return,
             }
-            if must_rotate && let Ok(session) = self.session(&[], ROTATE_WITHIN).await {
-                let rotated = session.execute("rotate the log", "SELECT pg_rotate_logfile()", ROTATE_WITHIN);
+            if must_rotate && let Ok(session) = self.session(&[], ROTATE_TIMEOUT).await {
+                let rotated = session.execute("rotate the log", "SELECT pg_rotate_logfile()", ROTATE_TIMEOUT);
                 must_rotate = rotated.await.is_err();
             }
         }
@@ -62,11 +62,11 @@ impl Instance {
     /// Deletes and renames logs. Returns whether the server must open a new one.
     fn trim_logs(&self, limit: u64) -> std::io::Result<bool> {
         let logs = self.logs();
-        let Plan { delete, close } = plan(&logs, limit);
+        let TrimPlan { delete, close } = plan(&logs, limit);
         delete.into_iter().try_for_each(os_account::remove_file)?;
         if let Some(current) = close {
             let mut closed = current.as_os_str().to_owned();
-            closed.push(format!("{CLOSED}{}", agent_ports::wall_time::stamp().0));
+            closed.push(format!("{CLOSED_SUFFIX}{}", agent_ports::wall_time::stamp().0));
             os_account::rename(current, closed)?;
         }
         Ok(close.is_some())
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_logs_are_deleted_and_a_large_current_one_is_closed() {
+    fn deletes_oldest_logs_and_closes_a_large_one() {
         let logs = [
             ("Tue.log.closed-2", 30),
             ("Tue.log", 26),
@@ -87,11 +87,11 @@ mod tests {
             ("startup.log", 1),
         ];
         let logs = logs.map(|(name, bytes)| (PathBuf::from(name), bytes));
-        let expected = Plan {
+        let expected = TrimPlan {
             delete: vec![Path::new("Sun.log")],
             close: Some(Path::new("Tue.log")),
         };
         assert_eq!(plan(&logs, 100), expected);
-        assert_eq!(plan(&logs, 1000), Plan::default());
+        assert_eq!(plan(&logs, 1000), TrimPlan::default());
     }
 }

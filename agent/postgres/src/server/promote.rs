@@ -2,7 +2,7 @@
 
 use crate::configuration::reload::current_flush;
 use crate::sql::session::NO_TIMEOUT;
-use crate::sql::status_query::Look;
+use crate::sql::status_query::StatusRow;
 use crate::{Instance, PgError, data_directory::durable_file, sql::status_query, wal::wal_files};
 use agent_core::pg::{Lsn, Position, TimelineId};
 use futures::FutureExt;
@@ -12,15 +12,15 @@ use std::time::Duration;
 
 /// The file that asks the postmaster for a promotion.
 pub(crate) const PROMOTE_SIGNAL: &str = "promote";
-const DOING: &str = "promote the standby";
+const ACTION: &str = "promote the standby";
 const POLL: Duration = Duration::from_millis(2);
-const SQL_WITHIN: Duration = Duration::from_secs(10);
+const SQL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the WAL summarizer is woken during a promotion.
-const WAKE_SUMMARIZER: Duration = Duration::from_millis(50);
+const SUMMARIZER_WAKE_INTERVAL: Duration = Duration::from_millis(50);
 /// The first version with a WAL summarizer.
-const SUMMARIZES: u32 = 17;
+const SUMMARIZER_VERSION: u32 = 17;
 /// How long a checkpoint may make no progress.
-const CHECKPOINT_STALL: Duration = Duration::from_secs(60);
+const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Instance {
     /// Promotes this standby to primary on timeline `reserved`, and returns its WAL position. If a promotion is in
@@ -39,8 +39,8 @@ impl Instance {
         let postmaster = self.begin_promotion(reserved).await?;
         let left_recovery = async {
             loop {
-                match self.ask(SQL_WITHIN).await {
-                    Ok(look) if !look.standby => return promoted(&look, reserved),
+                match self.query_status(SQL_TIMEOUT).await {
+                    Ok(status) if !status.standby => return promoted_position(&status, reserved),
                     Err(error) if self.process().pid() != Some(postmaster) => return Err(error),
                     // The status query can also fail because recovery ended while it ran.
                     Ok(_) | Err(_) => tokio::time::sleep(POLL).await,
@@ -48,7 +48,7 @@ impl Instance {
             }
         };
         tokio::select! {
-            position = self.while_writing(DOING, stall, left_recovery) => position,
+            position = self.while_writing(ACTION, stall, left_recovery) => position,
             never = self.keep_summarizer_awake() => match never {},
         }
     }
@@ -56,11 +56,11 @@ impl Instance {
     /// The end of recovery waits for the WAL summarizer but does not wake it, and an idle one sleeps for up to 30 s.
     /// The summarizer runs only if the operator has enabled `summarize_wal`.
     async fn keep_summarizer_awake(&self) -> Infallible {
-        if self.major() < SUMMARIZES {
+        if self.major() < SUMMARIZER_VERSION {
             return std::future::pending().await;
         }
         loop {
-            tokio::time::sleep(WAKE_SUMMARIZER).await;
+            tokio::time::sleep(SUMMARIZER_WAKE_INTERVAL).await;
             for child in self.children() {
                 if child.is_one_of(&["walsummarizer"]) {
                     child.signal(Signal::SIGUSR1);
@@ -79,9 +79,9 @@ impl Instance {
         let postmaster = self
             .process()
             .current()
-            .ok_or(PgError::NotRunning { doing: DOING })?;
-        let asked = self.memory().is_promoting(postmaster.pid, reserved);
-        if !asked && self.ask(SQL_WITHIN).await?.standby {
+            .ok_or(PgError::NotRunning { action: ACTION })?;
+        let is_requested = self.memory().is_promoting(postmaster.pid, reserved);
+        if !is_requested && self.query_status(SQL_TIMEOUT).await?.standby {
             self.request_promotion(reserved).await?;
             self.memory().set_promoting(postmaster.pid, reserved);
             postmaster.signal(Signal::SIGUSR1)?;
@@ -91,14 +91,14 @@ impl Instance {
 
     async fn request_promotion(&self, reserved: TimelineId) -> Result<(), PgError> {
         let instance = self.clone();
-        let preparing = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             instance.reserve_timelines(reserved)?;
             agent_ports::failpoint::reach("promotion-timeline-reserved");
             let path = instance.config().data_dir.join(PROMOTE_SIGNAL);
-            durable_file::replace_at_once(&path, "", 0o600)?;
+            durable_file::replace_unsynced(&path, "", 0o600)?;
             Ok(())
         });
-        preparing.await.map_err(|error| PgError::Process {
+        task.await.map_err(|error| PgError::Process {
             action: "prepare the promotion".to_owned(),
             source: std::io::Error::other(error),
         })?
@@ -108,7 +108,7 @@ impl Instance {
     fn reserve_timelines(&self, reserved: TimelineId) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let control = self.existing_control()?;
-        let own = control.file.newest_timeline();
+        let current = control.file.newest_timeline();
         let refuse = |found, why: &str| {
             Err(PgError::Timeline {
                 reserved,
@@ -116,8 +116,8 @@ impl Instance {
                 why: why.to_owned(),
             })
         };
-        if reserved <= own {
-            return refuse(own, "this server is already on that timeline or a later one");
+        if reserved <= current {
+            return refuse(current, "this server is already on that timeline or a later one");
         }
         if wal_files::history_path(data_dir, reserved).exists() {
             return refuse(
@@ -125,7 +125,7 @@ impl Instance {
                 "pg_wal already contains a history file for that timeline; reserve a higher one",
             );
         }
-        let skipped = (own.0 + 1..reserved.0).map(TimelineId);
+        let skipped = (current.0 + 1..reserved.0).map(TimelineId);
         self.write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))
     }
 
@@ -139,13 +139,13 @@ impl Instance {
 
     /// Like [`Instance::checkpoint`], and returns how long the checkpoint took, excluding the login.
     pub async fn timed_checkpoint(&self) -> Result<Duration, PgError> {
-        let doing = "perform a checkpoint";
-        let session = self.session(&[], SQL_WITHIN).await?;
+        let action = "perform a checkpoint";
+        let session = self.session(&[], SQL_TIMEOUT).await?;
         let begun = std::time::Instant::now();
         self.while_writing(
-            doing,
-            CHECKPOINT_STALL,
-            session.execute(doing, "CHECKPOINT", NO_TIMEOUT),
+            action,
+            CHECKPOINT_STALL_TIMEOUT,
+            session.execute(action, "CHECKPOINT", NO_TIMEOUT),
         )
         .await?;
         Ok(begun.elapsed())
@@ -156,12 +156,12 @@ impl Instance {
     /// # Errors
     /// On a standby, or if the server does not respond.
     pub async fn current_wal_flush(&self) -> Result<Lsn, PgError> {
-        let doing = "flush the WAL";
-        self.with_control(doing, SQL_WITHIN, move |open| {
+        let action = "flush the WAL";
+        self.with_control(action, SQL_TIMEOUT, move |control| {
             async move {
                 let commit = "SELECT pg_logical_emit_message(true, 'pgctl', '')";
-                open.session.execute(doing, commit, NO_TIMEOUT).await?;
-                current_flush(&open.session, doing).await
+                control.session.execute(action, commit, NO_TIMEOUT).await?;
+                current_flush(&control.session, action).await
             }
             .boxed()
         })
@@ -169,12 +169,12 @@ impl Instance {
     }
 }
 
-fn promoted(look: &Look, reserved: TimelineId) -> Result<Position, PgError> {
-    let timeline = look
+fn promoted_position(status: &StatusRow, reserved: TimelineId) -> Result<Position, PgError> {
+    let timeline = status
         .walfile
         .as_deref()
         .and_then(status_query::timeline_of_walfile);
-    match timeline.zip(look.flush) {
+    match timeline.zip(status.flush) {
         Some((timeline, lsn)) if timeline == reserved => Ok(Position { timeline, lsn }),
         Some((found, _)) => Err(PgError::Timeline {
             reserved,
@@ -182,7 +182,7 @@ fn promoted(look: &Look, reserved: TimelineId) -> Result<Position, PgError> {
             why: "the server has already left recovery on that timeline".to_owned(),
         }),
         None => Err(PgError::Sql {
-            doing: DOING,
+            action: ACTION,
             why: "the server did not report its WAL position".to_owned(),
         }),
     }

@@ -4,19 +4,19 @@
 //! first, so that no truncated timeline is ever created, archived or followed.
 
 use crate::processes::write_progress::WriteProgress;
-use crate::sql::status_query::Look;
+use crate::sql::status_query::StatusRow;
 use crate::{Instance, PgError, ServerConf, wal::wal_files};
 use agent_core::pg::{Lsn, Position};
 use nix::sys::signal::Signal;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-const DOING: &str = "replay the received WAL";
+const ACTION: &str = "replay the received WAL";
 const POLL: Duration = Duration::from_millis(2);
 const SQL_TIMEOUT: Duration = crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
 /// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it waiting
 /// for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the limit.
-const UNREADABLE_AFTER: u32 = 1_000;
+const UNREADABLE_AFTER_POLLS: u32 = 1_000;
 /// Terminates the sessions that the startup process waits for. Returns their process IDs.
 /// `pg_locks` shows every open transaction, even with `track_activities` off, and logins that wait for a catalog lock.
 const TERMINATE_READERS: &str = "SELECT reader.pid \
@@ -43,24 +43,24 @@ impl Instance {
     /// # Errors
     /// [`PgError::DamagedWal`] if it cannot read them; [`PgError::Deadline`] if replay stalls for `stall_timeout`.
     pub async fn replay_to(&self, end: Position, stall_timeout: Duration) -> Result<(), PgError> {
-        let (mut replayed, mut starved) = (None, 0);
+        let (mut replayed, mut polls_without_wal) = (None, 0);
         // One record can take long: CREATE DATABASE copies a whole directory.
         let mut progress = WriteProgress::of(&["startup"]);
         loop {
-            match self.ask(SQL_TIMEOUT).await {
-                Ok(look) if look.replay >= Some(end.lsn) => return Ok(()),
-                Ok(look) if look.replay > replayed => {
-                    (replayed, starved) = (look.replay, 0);
+            match self.query_status(SQL_TIMEOUT).await {
+                Ok(status) if status.replay >= Some(end.lsn) => return Ok(()),
+                Ok(status) if status.replay > replayed => {
+                    (replayed, polls_without_wal) = (status.replay, 0);
                     progress.advance();
                 }
-                Ok(Look { replay: Some(at), .. })
+                Ok(StatusRow { replay: Some(at), .. })
                     if self
-                        .off_thread(move |this| Ok(this.is_partial_record(at, end)))
+                        .run_blocking(move |this| Ok(this.is_partial_record(at, end)))
                         .await? =>
                 {
                     return Ok(());
                 }
-                Ok(look) if look.startup_waits.as_deref() == Some("RecoveryApplyDelay") => {
+                Ok(status) if status.startup_waits.as_deref() == Some("RecoveryApplyDelay") => {
                     // The operator's own recovery_min_apply_delay. Only a nonzero delay overrides it.
                     if let Some(conf) = self.last_conf() {
                         self.reconfigure(&ServerConf {
@@ -70,9 +70,9 @@ impl Instance {
                         .await?;
                     }
                 }
-                Ok(look @ Look { replay: Some(at), .. }) if look.waits_for_wal() => {
-                    starved += 1;
-                    if starved >= UNREADABLE_AFTER {
+                Ok(status @ StatusRow { replay: Some(at), .. }) if status.waits_for_wal() => {
+                    polls_without_wal += 1;
+                    if polls_without_wal >= UNREADABLE_AFTER_POLLS {
                         return Err(PgError::DamagedWal {
                             replayed: at,
                             expected: end.lsn,
@@ -85,7 +85,7 @@ impl Instance {
             if progress.stalled_for(self) >= stall_timeout {
                 let why = format!("replay made no progress toward {end}");
                 return Err(PgError::Deadline {
-                    doing: DOING,
+                    action: ACTION,
                     after: stall_timeout,
                     why,
                 });
@@ -132,24 +132,24 @@ impl Instance {
     /// # Errors
     /// If the server does not respond.
     pub async fn unblock_replay(&self, resume: bool) -> Result<Vec<String>, PgError> {
-        let look = self.ask(SQL_TIMEOUT).await?;
-        if !look.standby || look.waits_for_wal() {
+        let status = self.query_status(SQL_TIMEOUT).await?;
+        if !status.standby || status.waits_for_wal() {
             return Ok(Vec::new());
         }
         // At a recovery target, resuming would end recovery.
-        if resume && look.paused == Some(true) && look.has_target == Some(false) {
-            self.control_rows(DOING, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
+        if resume && status.paused == Some(true) && status.has_target == Some(false) {
+            self.control_rows(ACTION, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
                 .await?;
         }
         tokio::time::sleep(READER_GRACE).await;
-        if self.ask(SQL_TIMEOUT).await?.replay != look.replay {
+        if self.query_status(SQL_TIMEOUT).await?.replay != status.replay {
             return Ok(Vec::new());
         }
-        let terminated = self.control_values(DOING, TERMINATE_READERS, SQL_TIMEOUT).await?;
+        let terminated = self.control_values(ACTION, TERMINATE_READERS, SQL_TIMEOUT).await?;
         let waiting = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
         // The startup process sleeps for up to a second between its checks, unless a signal wakes it.
         self.signal_children(
-            &self.control_values(DOING, waiting, SQL_TIMEOUT).await?,
+            &self.control_values(ACTION, waiting, SQL_TIMEOUT).await?,
             Signal::SIGUSR1,
         );
         Ok(terminated)

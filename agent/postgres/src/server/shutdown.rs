@@ -5,19 +5,19 @@
 
 use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
-use crate::server::lifecycle::is_shut_down;
+use crate::server::lifecycle::records_shutdown;
 use crate::{Instance, PgError, StopMode, Stopped, processes::pidfd, wal::wal_files};
 use agent_core::pg::ControlState;
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
-const DOING: &str = "stop the server";
+const ACTION: &str = "stop the server";
 const POLL: Duration = Duration::from_millis(2);
 const SLOW_POLL: Duration = Duration::from_millis(50);
 /// PostgreSQL writes its shutdown checkpoint only after every logical consumer has confirmed all changes. A consumer
 /// that is disconnected instead resumes from its slot.
 const CONSUMER_GRACE: Duration = Duration::from_millis(150);
-const CONSUMERS: &str = "SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical'";
+const CONSUMER_PIDS_SQL: &str = "SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical'";
 /// How long a shutdown may stall before the remaining sessions are assumed to be the cause.
 const SESSION_GRACE: Duration = Duration::from_secs(2);
 /// How long the processes may take to exit after each of SIGQUIT and SIGKILL.
@@ -43,7 +43,7 @@ impl Instance {
     /// As for [`Instance::stop`], but sooner if a client's backend does not exit.
     pub async fn stop_for_switchover(&self, stall: Duration) -> Result<Stopped, PgError> {
         // Consumers that are missed here are disconnected once the shutdown stalls.
-        let consumers = self.control_values(DOING, CONSUMERS, CONSUMER_GRACE).await;
+        let consumers = self.control_values(ACTION, CONSUMER_PIDS_SQL, CONSUMER_GRACE).await;
         self.stop_with(StopMode::Fast, stall, Some(consumers.unwrap_or_default()))
             .await
     }
@@ -59,10 +59,10 @@ impl Instance {
         let Some(postmaster) = self.process().current() else {
             return self.stopped();
         };
-        let marked =
-            || Ok::<bool, PgError>(self.control_data()?.is_some_and(|control| is_shut_down(&control)));
+        let shutdown_is_recorded =
+            || Ok::<bool, PgError>(self.control_data()?.is_some_and(|control| records_shutdown(&control)));
         // A server that is still starting up has not yet marked the control file as in use.
-        let mark_counts = !marked()? && mode == StopMode::Fast;
+        let can_return_early = !shutdown_is_recorded()? && mode == StopMode::Fast;
         postmaster.set_stopping();
         let signal = match mode {
             StopMode::Fast => Signal::SIGINT,
@@ -74,19 +74,19 @@ impl Instance {
         }
         let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
         let mut clients = usize::MAX;
-        while self.process().pid() == Some(postmaster.pid) && !(mark_counts && marked()?) {
+        while self.process().pid() == Some(postmaster.pid) && !(can_return_early && shutdown_is_recorded()?) {
             if let Some(pids) = consumers.take_if(|_| begun.elapsed() >= CONSUMER_GRACE) {
                 self.signal_children(&pids, Signal::SIGTERM);
             }
             let slow = begun.elapsed() >= SESSION_GRACE / 2;
             if slow {
-                let left = self
+                let remaining = self
                     .children()
                     .into_iter()
                     .filter(Process::answers_clients)
                     .count();
-                if left < clients {
-                    clients = left;
+                if remaining < clients {
+                    clients = remaining;
                     progress.advance();
                 }
             }
@@ -98,7 +98,7 @@ impl Instance {
             };
             if stalled >= limit {
                 return Err(PgError::Deadline {
-                    doing: DOING,
+                    action: ACTION,
                     after: limit,
                     why: self.blockers(),
                 });
@@ -149,11 +149,11 @@ impl Instance {
                     self.disconnect_silent_clients();
                 }
             } else {
-                let left = self.target().processes();
-                if left.as_ref().is_ok_and(Vec::is_empty) {
+                let remaining = self.target().processes();
+                if remaining.as_ref().is_ok_and(Vec::is_empty) {
                     return Ok(());
                 }
-                let next = left.iter().flatten().next().and_then(|process| {
+                let next = remaining.iter().flatten().next().and_then(|process| {
                     let exited = pidfd::open(process.pid).and_then(pidfd::watch).ok()?;
                     process.still_alive().then_some(exited)
                 });
@@ -164,7 +164,7 @@ impl Instance {
             }
             if progress.stalled_for(self) >= stall {
                 return Err(PgError::Deadline {
-                    doing: "wait for the server to exit",
+                    action: "wait for the server to exit",
                     after: stall,
                     why: self.blockers(),
                 });

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
 /// The name prefix of the server's sockets and their lock files.
-const SERVERS_OWN: &str = ".s.PGSQL.";
+const SOCKET_PREFIX: &str = ".s.PGSQL.";
 
 impl Instance {
     /// Ensures that the server's user can create files in the socket directory.
@@ -17,9 +17,9 @@ impl Instance {
         if self.account().may_enter(&metadata, true) {
             return Ok(());
         }
-        if service_manager::runtime_folders().contains(dir) {
+        if service_manager::runtime_dirs().contains(dir) {
             return self
-                .take_over(dir)
+                .chown_to_server(dir)
                 .map_err(PgError::file("change the owner of", dir));
         }
         Err(PgError::Setting {
@@ -35,13 +35,13 @@ impl Instance {
     /// Gives the directory and its socket files to the server's user.
     ///
     /// systemd creates the unit's runtime directory for root, and resets the owner of its contents at each agent start.
-    fn take_over(&self, dir: &Path) -> std::io::Result<()> {
+    fn chown_to_server(&self, dir: &Path) -> std::io::Result<()> {
         let (uid, gid) = self.server_account();
         for entry in std::fs::read_dir(dir)? {
             let entry = entry?;
-            let ours = entry.file_name().to_string_lossy().starts_with(SERVERS_OWN);
+            let is_socket_file = entry.file_name().to_string_lossy().starts_with(SOCKET_PREFIX);
             // Skip a file with several hard links, because it could be any file on the system.
-            if ours && entry.metadata()?.nlink() == 1 {
+            if is_socket_file && entry.metadata()?.nlink() == 1 {
                 lchown(entry.path(), Some(uid), Some(gid))?;
             }
         }

@@ -3,7 +3,7 @@
 //! A caller's timeout never closes such a session. The login or statement continues and the next caller waits for it,
 //! so abandoned backends do not accumulate on a slow server.
 
-use crate::sql::session::{NO_TIMEOUT, Session, TEMPLATE};
+use crate::sql::session::{NO_TIMEOUT, Session, TEMPLATE_DATABASE};
 use crate::{Instance, PgError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -15,7 +15,7 @@ use tokio_postgres::Statement;
 use tokio_postgres::error::SqlState;
 
 /// A session that waited for a lock indefinitely could block WAL replay with its snapshot.
-const SETTINGS: [&str; 3] = [
+const SESSION_SETTINGS: [&str; 3] = [
     "lock_timeout=500ms",
     "synchronous_commit=local",
     "client_min_messages=warning",
@@ -23,7 +23,7 @@ const SETTINGS: [&str; 3] = [
 /// How long the main session may fail to answer before the fallback session is used as well.
 pub(crate) const FALLBACK_AFTER: Duration = Duration::from_millis(300);
 /// `CREATE DATABASE` waits five seconds for other sessions to leave its template, and checks every 100 ms.
-const TEMPLATE_USE: Duration = Duration::from_secs(2);
+const MAX_TEMPLATE_USE: Duration = Duration::from_secs(2);
 const TEMPLATE_PAUSE: Duration = Duration::from_millis(250);
 
 /// Rows as text.
@@ -96,8 +96,8 @@ impl PersistentSession {
         }
         self.open_to.store(0, Ordering::SeqCst);
         let session = match self.database {
-            Some(database) => instance.agent_session(database, &SETTINGS, NO_TIMEOUT).await?,
-            None => instance.session_as_others(&SETTINGS, NO_TIMEOUT).await?,
+            Some(database) => instance.agent_session(database, &SESSION_SETTINGS, NO_TIMEOUT).await?,
+            None => instance.session_with_default_access(&SESSION_SETTINGS, NO_TIMEOUT).await?,
         };
         self.open_to.store(postmaster, Ordering::SeqCst);
         Ok(slot.insert(Connected {
@@ -151,12 +151,12 @@ impl Default for ControlSessions {
         ControlSessions {
             main: PersistentSession::default(),
             fallback: PersistentSession {
-                database: Some(TEMPLATE),
+                database: Some(TEMPLATE_DATABASE),
                 ..PersistentSession::default()
             },
             first_commit: PersistentSession::default(),
             first_commit_fallback: PersistentSession {
-                database: Some(TEMPLATE),
+                database: Some(TEMPLATE_DATABASE),
                 single_use: true,
                 ..PersistentSession::default()
             },
@@ -181,7 +181,7 @@ impl ControlSessions {
     pub(crate) fn vacate_template(&self) {
         if let Ok(mut slot) = Arc::clone(&self.fallback.connected).try_lock_owned()
             && slot
-                .take_if(|open| open.opened.elapsed() >= TEMPLATE_USE)
+                .take_if(|open| open.opened.elapsed() >= MAX_TEMPLATE_USE)
                 .is_some()
         {
             tokio::spawn(async move {
@@ -203,7 +203,7 @@ impl Instance {
     /// such as `pg_stat_activity`, because a lock on those blocks every database.
     pub(crate) async fn with_control<T, F>(
         &self,
-        doing: &'static str,
+        action: &'static str,
         timeout: Duration,
         operation: F,
     ) -> Result<T, PgError>
@@ -212,7 +212,7 @@ impl Instance {
         F: for<'a> FnOnce(&'a mut Connected) -> BoxFuture<'a, Result<T, PgError>> + Clone + Send + 'static,
     {
         let sessions = self.control();
-        let silent = sessions
+        let silent_for = sessions
             .main_silent_since()
             .get_or_insert_with(Instant::now)
             .elapsed();
@@ -233,7 +233,7 @@ impl Instance {
             }
         };
         let fallback = async move {
-            tokio::time::sleep(FALLBACK_AFTER.saturating_sub(silent)).await;
+            tokio::time::sleep(FALLBACK_AFTER.saturating_sub(silent_for)).await;
             sessions.fallback.run(self, operation).await
         };
         tokio::select! {
@@ -245,7 +245,7 @@ impl Instance {
             }
             Ok(answer) = fallback => Ok(answer),
             () = tokio::time::sleep(timeout) => Err(PgError::Deadline {
-                doing,
+                action,
                 after: timeout,
                 why: "the server did not respond; it may be overloaded or hung, or a system catalog may be locked".to_owned(),
             }),
@@ -255,13 +255,13 @@ impl Instance {
     /// Runs `sql` through [`Instance::with_control`] and returns its rows.
     pub(crate) async fn control_rows(
         &self,
-        doing: &'static str,
+        action: &'static str,
         sql: &str,
         timeout: Duration,
     ) -> Result<Rows, PgError> {
         let sql = sql.to_owned();
-        self.with_control(doing, timeout, move |open| {
-            async move { open.session.rows(doing, &sql, NO_TIMEOUT).await }.boxed()
+        self.with_control(action, timeout, move |open| {
+            async move { open.session.rows(action, &sql, NO_TIMEOUT).await }.boxed()
         })
         .await
     }
@@ -269,11 +269,11 @@ impl Instance {
     /// Runs `sql` through [`Instance::with_control`] and returns its non-null values.
     pub(crate) async fn control_values(
         &self,
-        doing: &'static str,
+        action: &'static str,
         sql: &str,
         timeout: Duration,
     ) -> Result<Vec<String>, PgError> {
-        let rows = self.control_rows(doing, sql, timeout).await?;
+        let rows = self.control_rows(action, sql, timeout).await?;
         Ok(rows.into_iter().flatten().flatten().collect())
     }
 }

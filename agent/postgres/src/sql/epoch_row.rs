@@ -2,7 +2,7 @@
 
 use crate::configuration::reload::current_flush;
 use crate::sql::control::{FALLBACK_AFTER, is_lock_timeout};
-use crate::sql::heartbeat::{self, NOW};
+use crate::sql::heartbeat::{self, NOW_MICROS_SQL};
 use crate::sql::session::{NO_TIMEOUT, Session};
 use crate::{Instance, PgError};
 use agent_core::ids::Epoch;
@@ -10,7 +10,7 @@ use agent_core::pg::Lsn;
 use futures::FutureExt;
 use std::time::Duration;
 
-const DOING: &str = "make the first commit of the epoch";
+const ACTION: &str = "make the first commit of the epoch";
 
 impl Instance {
     /// On a standby: opens the session for [`Instance::write_epoch_row`] in advance.
@@ -54,7 +54,7 @@ impl Instance {
         let result = tokio::time::timeout(deadline, Box::pin(committed))
             .await
             .map_err(|_| PgError::Deadline {
-                doing: DOING,
+                action: ACTION,
                 after: deadline,
                 why: "the server did not respond; it may be waiting for a synchronous standby".to_owned(),
             })?;
@@ -79,23 +79,23 @@ async fn record_and_commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, P
 
 async fn commit(session: &mut Session) -> Result<Lsn, PgError> {
     let begin = "BEGIN; SET LOCAL synchronous_commit = on; SELECT pg_logical_emit_message(true, 'pgctl', '')";
-    session.execute(DOING, begin, NO_TIMEOUT).await?;
+    session.execute(ACTION, begin, NO_TIMEOUT).await?;
     session.take_warnings();
-    session.execute(DOING, "COMMIT", NO_TIMEOUT).await?;
+    session.execute(ACTION, "COMMIT", NO_TIMEOUT).await?;
     let warnings = session.take_warnings();
     if !warnings.is_empty() {
         return Err(PgError::NotAcknowledged {
             why: warnings.join("; "),
         });
     }
-    current_flush(session, DOING).await
+    current_flush(session, ACTION).await
 }
 
 async fn record(session: &Session, epoch: Epoch) -> Result<(), PgError> {
     heartbeat::create_sequences(session).await?;
     let set = format!(
         "SET TRANSACTION READ WRITE; SET LOCAL synchronous_commit = off; \
-         SELECT setval('pgctl.epoch', {epoch}), setval('pgctl.epoch_unix_us', {NOW})"
+         SELECT setval('pgctl.epoch', {epoch}), setval('pgctl.epoch_unix_us', {NOW_MICROS_SQL})"
     );
-    session.execute(DOING, &set, NO_TIMEOUT).await
+    session.execute(ACTION, &set, NO_TIMEOUT).await
 }

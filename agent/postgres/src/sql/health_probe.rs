@@ -1,15 +1,15 @@
 //! Health probes of the server: a query on an open session, a new login, and a commit.
 
-use crate::sql::heartbeat::{self, NOW};
-use crate::sql::session::{Session, is_full};
+use crate::sql::heartbeat::{self, NOW_MICROS_SQL};
+use crate::sql::session::{Session, is_too_many_connections};
 use crate::{Instance, PgError};
-use agent_core::vitals::Connections;
+use agent_core::probe_results::Connections;
 use std::time::{Duration, Instant};
 
-const DOING: &str = "check whether the server responds";
+const ACTION: &str = "check whether the server responds";
 /// Selects the number of client sessions, their limit, and whether an application is being served or is waiting for
 /// WAL.
-const CLIENTS: &str = "SELECT count(*), \
+const CLIENTS_SQL: &str = "SELECT count(*), \
     current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int \
     - coalesce(current_setting('reserved_connections', true)::int, 0), \
     bool_or(application_name NOT LIKE 'pgctl-%' AND (state_change BETWEEN now() - interval '1.5 s' AND clock_timestamp() \
@@ -23,22 +23,22 @@ const COMMIT_SETTINGS: [&str; 3] = [
     "lock_timeout=500ms",
 ];
 /// How often the agent's sequences are checked.
-const SETUP_EVERY: Duration = Duration::from_secs(60);
+const SETUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The outcome of one probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Beat {
+pub enum ProbeOutcome {
     /// The server responded, possibly with an error.
     Answered,
     /// The probe is inconclusive: the server is stopped, starting or stopping, or the probe does not apply to it.
-    Nothing,
+    NotApplicable,
     /// The server did not respond.
-    Silent(String),
+    NoResponse(String),
 }
 
 /// Probes the server with a query on the persistent control session.
 #[derive(Default)]
-pub struct KeptPulse {
+pub struct SessionProbe {
     /// The connection counts from the latest response.
     pub connections: Option<Connections>,
     /// An application's query was running or had just finished.
@@ -49,7 +49,7 @@ pub struct KeptPulse {
 
 /// Probes the server with a commit on a persistent session.
 #[derive(Default)]
-pub struct CommitPulse {
+pub struct CommitProbe {
     session: Option<(i32, Session)>,
     /// The postmaster on which the sequences were last checked, and when.
     checked: Option<(i32, Instant)>,
@@ -58,14 +58,14 @@ pub struct CommitPulse {
     previous: Option<i64>,
 }
 
-impl KeptPulse {
+impl SessionProbe {
     /// Runs the probe once, within `deadline`.
-    pub async fn beat(&mut self, instance: &Instance, deadline: Duration) -> Beat {
-        *self = KeptPulse::default();
+    pub async fn probe(&mut self, instance: &Instance, deadline: Duration) -> ProbeOutcome {
+        *self = SessionProbe::default();
         let Some(pid) = instance.process().pid() else {
-            return Beat::Nothing;
+            return ProbeOutcome::NotApplicable;
         };
-        let result = instance.control_values(DOING, CLIENTS, deadline).await;
+        let result = instance.control_values(ACTION, CLIENTS_SQL, deadline).await;
         if let Ok([used, limit, serves, waits]) = result.as_deref() {
             let numbers = used.parse().ok().zip(limit.parse().ok());
             self.connections = numbers.map(|(used, limit)| Connections { used, limit });
@@ -73,40 +73,40 @@ impl KeptPulse {
             self.clients_wait_for_wal = waits == "t";
         } else if !instance.control().is_open_to(pid) {
             // A login that fails says nothing about open sessions.
-            return Beat::Nothing;
+            return ProbeOutcome::NotApplicable;
         }
-        instance.beat_of(pid, result.map(drop))
+        instance.classify_probe(pid, result.map(drop))
     }
 }
 
-impl CommitPulse {
+impl CommitProbe {
     /// Commits once within `deadline`, if the server is a primary.
-    pub async fn beat(&mut self, instance: &Instance, deadline: Duration) -> Beat {
+    pub async fn probe(&mut self, instance: &Instance, deadline: Duration) -> ProbeOutcome {
         let Some(pid) = instance.process().pid() else {
-            *self = CommitPulse::default();
-            return Beat::Nothing;
+            *self = CommitProbe::default();
+            return ProbeOutcome::NotApplicable;
         };
         let result = self.commit(instance, pid, deadline).await;
         if !matches!(result, Ok(_) | Err(PgError::Sql { .. })) {
             self.session = None;
         }
         match result {
-            Ok(false) => Beat::Nothing,
-            Ok(true) => Beat::Answered,
-            Err(error) => instance.beat_of(pid, Err(error)),
+            Ok(false) => ProbeOutcome::NotApplicable,
+            Ok(true) => ProbeOutcome::Answered,
+            Err(error) => instance.classify_probe(pid, Err(error)),
         }
     }
 
     /// Returns false on a standby, without committing.
     async fn commit(&mut self, instance: &Instance, pid: i32, deadline: Duration) -> Result<bool, PgError> {
-        let session = kept(&mut self.session, instance, pid, &COMMIT_SETTINGS, deadline).await?;
+        let session = cached_session(&mut self.session, instance, pid, &COMMIT_SETTINGS, deadline).await?;
         let recovering = "SELECT pg_is_in_recovery()";
-        if session.text(DOING, recovering, deadline).await?.as_deref() != Some("f") {
+        if session.text(ACTION, recovering, deadline).await?.as_deref() != Some("f") {
             return Ok(false);
         }
         if self
             .checked
-            .is_none_or(|(of, at)| of != pid || at.elapsed() >= SETUP_EVERY)
+            .is_none_or(|(postmaster, at)| postmaster != pid || at.elapsed() >= SETUP_INTERVAL)
         {
             self.checked = Some((pid, Instant::now()));
             let setup = async {
@@ -123,10 +123,10 @@ impl CommitPulse {
         let time = self
             .previous
             .take()
-            .map_or_else(|| NOW.to_owned(), |time| time.to_string());
-        let set = format!("SELECT {NOW}, setval(to_regclass('pgctl.pulse_unix_us'), {time})");
+            .map_or_else(|| NOW_MICROS_SQL.to_owned(), |time| time.to_string());
+        let set = format!("SELECT {NOW_MICROS_SQL}, setval(to_regclass('pgctl.pulse_unix_us'), {time})");
         self.previous = session
-            .text(DOING, &set, deadline)
+            .text(ACTION, &set, deadline)
             .await?
             .and_then(|now| now.parse().ok());
         Ok(true)
@@ -135,37 +135,37 @@ impl CommitPulse {
 
 impl Instance {
     /// Opens a new session and runs one query, within `deadline`.
-    pub async fn fresh_beat(&self, deadline: Duration) -> Beat {
+    pub async fn probe_new_session(&self, deadline: Duration) -> ProbeOutcome {
         let Some(pid) = self.process().pid() else {
-            return Beat::Nothing;
+            return ProbeOutcome::NotApplicable;
         };
-        let asked = async {
+        let query = async {
             let session = self.session(&[], deadline).await?;
-            session.text(DOING, "SELECT 1", deadline).await.map(drop)
+            session.text(ACTION, "SELECT 1", deadline).await.map(drop)
         };
-        let result = match tokio::time::timeout(deadline, asked).await {
+        let result = match tokio::time::timeout(deadline, query).await {
             Ok(result) => result,
             Err(_) => Err(PgError::Deadline {
-                doing: DOING,
+                action: ACTION,
                 after: deadline,
                 why: "the server did not respond to a new connection".to_owned(),
             }),
         };
-        self.beat_of(pid, result)
+        self.classify_probe(pid, result)
     }
 
     /// Checks that the postmaster can run. If it cannot, open sessions continue but no connection is accepted.
     #[must_use]
-    pub fn postmaster_beat(&self) -> Beat {
+    pub fn probe_postmaster(&self) -> ProbeOutcome {
         match self.postmaster_process() {
-            None => Beat::Nothing,
+            None => ProbeOutcome::NotApplicable,
             Some(process) if process.is_stopped() => {
-                Beat::Silent("the postmaster is stopped by a signal".to_owned())
+                ProbeOutcome::NoResponse("the postmaster is stopped by a signal".to_owned())
             }
             Some(process) if process.waits_for_io() => {
-                Beat::Silent("the postmaster is in uninterruptible sleep".to_owned())
+                ProbeOutcome::NoResponse("the postmaster is in uninterruptible sleep".to_owned())
             }
-            Some(_) => Beat::Answered,
+            Some(_) => ProbeOutcome::Answered,
         }
     }
 
@@ -175,39 +175,39 @@ impl Instance {
         self.process().crashes()
     }
 
-    fn beat_of(&self, pid: i32, result: Result<(), PgError>) -> Beat {
+    fn classify_probe(&self, pid: i32, result: Result<(), PgError>) -> ProbeOutcome {
         if self.process().pid() != Some(pid) {
-            return Beat::Nothing;
+            return ProbeOutcome::NotApplicable;
         }
         match result {
-            Ok(()) | Err(PgError::Sql { .. }) => Beat::Answered,
-            Err(PgError::NotReady { .. }) => Beat::Nothing,
-            Err(error) if is_full(&error) => Beat::Answered,
+            Ok(()) | Err(PgError::Sql { .. }) => ProbeOutcome::Answered,
+            Err(PgError::NotReady { .. }) => ProbeOutcome::NotApplicable,
+            Err(error) if is_too_many_connections(&error) => ProbeOutcome::Answered,
             // A server that has not served its first session may still be starting.
-            Err(PgError::Connect { answered: false, .. }) if !self.has_served(pid) => Beat::Nothing,
-            Err(error) => Beat::Silent(error.to_string()),
+            Err(PgError::Connect { answered: false, .. }) if !self.has_served(pid) => ProbeOutcome::NotApplicable,
+            Err(error) => ProbeOutcome::NoResponse(error.to_string()),
         }
     }
 }
 
 /// Returns the cached session to postmaster `pid`, opening one if necessary.
-async fn kept<'a>(
-    kept: &'a mut Option<(i32, Session)>,
+async fn cached_session<'a>(
+    cached: &'a mut Option<(i32, Session)>,
     instance: &Instance,
     pid: i32,
     settings: &[&str],
     deadline: Duration,
 ) -> Result<&'a Session, PgError> {
-    let fits = kept
+    let is_usable = cached
         .as_ref()
-        .is_some_and(|(of, session)| *of == pid && !session.is_closed());
-    if !fits {
-        *kept = None;
+        .is_some_and(|(postmaster, session)| *postmaster == pid && !session.is_closed());
+    if !is_usable {
+        *cached = None;
         let session = instance.session(settings, deadline).await?;
-        *kept = Some((pid, session));
+        *cached = Some((pid, session));
     }
-    match kept {
+    match cached {
         Some((_, session)) => Ok(session),
-        None => Err(PgError::NotRunning { doing: DOING }),
+        None => Err(PgError::NotRunning { action: ACTION }),
     }
 }

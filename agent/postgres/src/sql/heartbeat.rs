@@ -6,22 +6,22 @@
 use crate::PgError;
 use crate::sql::session::{NO_TIMEOUT, Session};
 
-const DOING: &str = "create the agent's sequences";
+const ACTION: &str = "create the agent's sequences";
 /// Takes an advisory lock, because `IF NOT EXISTS` does not see what another session is about to commit.
-const BEGIN: &str = "SET TRANSACTION READ WRITE; SELECT pg_advisory_xact_lock(hashtextextended('pgctl', 0))";
-const CREATE: &str = "CREATE SCHEMA IF NOT EXISTS pgctl; CREATE SEQUENCE IF NOT EXISTS pgctl.epoch MINVALUE 0; \
+const BEGIN_SQL: &str = "SET TRANSACTION READ WRITE; SELECT pg_advisory_xact_lock(hashtextextended('pgctl', 0))";
+const CREATE_SQL: &str = "CREATE SCHEMA IF NOT EXISTS pgctl; CREATE SEQUENCE IF NOT EXISTS pgctl.epoch MINVALUE 0; \
     CREATE SEQUENCE IF NOT EXISTS pgctl.epoch_unix_us; CREATE SEQUENCE IF NOT EXISTS pgctl.pulse_unix_us";
-const VIEW: &str = "CREATE OR REPLACE VIEW pgctl.pulse AS \
+const VIEW_SQL: &str = "CREATE OR REPLACE VIEW pgctl.pulse AS \
     SELECT to_timestamp(last_value / 1e6) AS at FROM pgctl.pulse_unix_us WHERE is_called";
 /// The current time, as the sequences store it.
-pub(crate) const NOW: &str = "(extract(epoch FROM clock_timestamp()) * 1e6)::bigint";
+pub(crate) const NOW_MICROS_SQL: &str = "(extract(epoch FROM clock_timestamp()) * 1e6)::bigint";
 
 /// The kind and name of each relation in the agent's schema, such as `S epoch`.
 async fn relations(session: &Session) -> Result<Vec<String>, PgError> {
     let sql = "SELECT concat(relkind, ' ', relname) FROM pg_class WHERE relnamespace = to_regnamespace('pgctl') \
         AND relname IN ('epoch', 'epoch_unix_us', 'pulse_unix_us', 'epochs', 'pulse')";
     Ok(session
-        .rows(DOING, sql, NO_TIMEOUT)
+        .rows(ACTION, sql, NO_TIMEOUT)
         .await?
         .into_iter()
         .flatten()
@@ -29,16 +29,16 @@ async fn relations(session: &Session) -> Result<Vec<String>, PgError> {
         .collect())
 }
 
-async fn change(session: &Session, ddl: &str) -> Result<(), PgError> {
+async fn run_ddl(session: &Session, ddl: &str) -> Result<(), PgError> {
     let foreign = "SELECT rolname FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner WHERE nspname = 'pgctl' AND NOT rolsuper";
-    if let Some(owner) = session.text(DOING, foreign, NO_TIMEOUT).await? {
+    if let Some(owner) = session.text(ACTION, foreign, NO_TIMEOUT).await? {
         let why = format!(
             "schema \"pgctl\" is owned by role \"{owner}\", which is not a superuser; rename that schema"
         );
-        return Err(PgError::Sql { doing: DOING, why });
+        return Err(PgError::Sql { action: ACTION, why });
     }
     session
-        .execute(DOING, &format!("{BEGIN}; {ddl}"), NO_TIMEOUT)
+        .execute(ACTION, &format!("{BEGIN_SQL}; {ddl}"), NO_TIMEOUT)
         .await
 }
 
@@ -46,7 +46,7 @@ async fn change(session: &Session, ddl: &str) -> Result<(), PgError> {
 pub(crate) async fn create_sequences(session: &Session) -> Result<(), PgError> {
     let found = relations(session).await?;
     if found.iter().filter(|relation| relation.starts_with('S')).count() < 3 {
-        change(session, CREATE).await?;
+        run_ddl(session, CREATE_SQL).await?;
     }
     Ok(())
 }
@@ -60,7 +60,7 @@ pub(crate) async fn replace_tables(session: &Session) -> Result<(), PgError> {
         .map(|table| format!("DROP TABLE IF EXISTS pgctl.{table}; "))
         .collect();
     if !drops.is_empty() || !found.iter().any(|relation| relation == "v pulse") {
-        change(session, &(drops.concat() + VIEW)).await?;
+        run_ddl(session, &(drops.concat() + VIEW_SQL)).await?;
     }
     Ok(())
 }

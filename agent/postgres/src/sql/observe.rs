@@ -4,15 +4,15 @@
 
 use crate::configuration::pending_restart::PendingRestart;
 use crate::data_directory::control_file::{ControlData, StandbyLimits};
-use crate::data_directory::data_dir::{Condition, inspect};
-use crate::data_directory::data_mark::{self, DataMark};
-use crate::instance::Confirmed;
-use crate::processes::binary_updates::Installed;
+use crate::data_directory::data_dir::{DataDirCondition, inspect};
+use crate::data_directory::data_id::{self, DataIdentity};
+use crate::instance::ConfirmedConf;
+use crate::processes::binary_updates::InstalledVersion;
 use crate::processes::proc_table::Process;
-use crate::replication::following::{Glance, Watch};
-use crate::replication::outside_slots::OutsideSlots;
-use crate::sql::session::{NO_TIMEOUT, is_full};
-use crate::sql::status_query::{LOOK, Look, timeline_of_walfile, upstream_in};
+use crate::replication::stream_monitor::{StandbyStatus, StreamMonitor};
+use crate::replication::external_slots::ExternalSlots;
+use crate::sql::session::{NO_TIMEOUT, is_too_many_connections};
+use crate::sql::status_query::{STATUS_SQL, StatusRow, timeline_of_walfile, parse_upstream};
 use crate::{Instance, PgError, data_directory::rewind, wal::wal_files};
 use agent_core::ids::DataId;
 use agent_core::pg::{Position, TimelineHistory, TimelineId};
@@ -27,14 +27,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long the server may take to respond. The next constant is the limit for the disk.
-const SERVER_DEADLINE: Duration = Duration::from_millis(600);
-const DISK_DEADLINE: Duration = Duration::from_millis(300);
+const SERVER_TIMEOUT: Duration = Duration::from_millis(600);
+const DISK_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long each query for a pledge may take. A failover cannot do without the answer, however busy the standby is.
 pub(crate) const PLEDGE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State that is kept between observations. A field that stores a process ID says for which postmaster its fact holds.
 #[derive(Default)]
-pub(crate) struct Memory {
+pub(crate) struct ObservationCache {
     /// The postmaster that has replayed all WAL that was on disk at its start.
     caught_up: AtomicI32,
     /// The postmaster to which a session has been opened.
@@ -42,17 +42,17 @@ pub(crate) struct Memory {
     /// Limits the pending logins in each database.
     pub(crate) logins: Mutex<BTreeMap<String, Arc<tokio::sync::Semaphore>>>,
     pending: PendingRestart,
-    pub(crate) installed: Installed,
+    pub(crate) installed: InstalledVersion,
     control: Mutex<Option<ControlData>>,
-    mark: Mutex<DataMark>,
+    data_identity: Mutex<DataIdentity>,
     pub(crate) granted: Mutex<Option<Position>>,
     /// The postmaster and timeline of a requested promotion.
     promoting: Mutex<Option<(i32, TimelineId)>>,
-    following: Watch,
+    stream_monitor: StreamMonitor,
     /// The operator's settings that have no effect, each with the reason.
     without_effect: Mutex<Vec<String>>,
     lowered: Mutex<Vec<String>>,
-    pub(crate) outside_slots: OutsideSlots,
+    pub(crate) external_slots: ExternalSlots,
     /// The standby limits in the control file when the configuration was last written.
     limits: Mutex<Option<StandbyLimits>>,
     /// The error with which the server has rejected the agent's sessions since it started.
@@ -67,22 +67,22 @@ pub(crate) struct Memory {
 
 /// The part of an observation that comes from the disk.
 #[derive(Default)]
-struct DiskLook {
+struct DiskObservation {
     control: Option<ControlData>,
     /// The condition of the data directory, if no server is running.
-    condition: Option<Condition>,
+    condition: Option<DataDirCondition>,
     /// How the last server exited, if that was unexpected.
-    ended: Option<String>,
-    mark: DataMark,
+    unexpected_exit: Option<String>,
+    data_identity: DataIdentity,
     /// Whether the directory is a backup that no server has recovered yet.
     unrecovered: bool,
     external_standby: bool,
     slot_names: Option<Vec<String>>,
 }
 
-impl Memory {
-    pub(crate) fn following(&self) -> &Watch {
-        &self.following
+impl ObservationCache {
+    pub(crate) fn stream_monitor(&self) -> &StreamMonitor {
+        &self.stream_monitor
     }
 
     pub(crate) fn is_promoting(&self, postmaster: i32, timeline: TimelineId) -> bool {
@@ -93,11 +93,11 @@ impl Memory {
         *self.promoting.lock().unwrap_or_else(PoisonError::into_inner) = Some((postmaster, timeline));
     }
 
-    pub(crate) fn note_logs(&self, logs: Vec<(PathBuf, u64)>) {
+    pub(crate) fn record_log_sizes(&self, logs: Vec<(PathBuf, u64)>) {
         *self.logs.lock().unwrap_or_else(PoisonError::into_inner) = logs;
     }
 
-    pub(crate) fn logs_before(&self) -> Vec<(PathBuf, u64)> {
+    pub(crate) fn log_sizes_at_start(&self) -> Vec<(PathBuf, u64)> {
         self.logs.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -137,11 +137,11 @@ impl Instance {
 
     /// Observes the server, in at most about a second.
     pub async fn observe(&self) -> PgObservation {
-        self.observe_within(SERVER_DEADLINE).await
+        self.observe_within(SERVER_TIMEOUT).await
     }
 
     /// Like [`Instance::observe`], but waits longer for a slow server. A change of primary cannot do without the answer.
-    pub async fn observe_patiently(&self) -> PgObservation {
+    pub async fn observe_with_long_timeout(&self) -> PgObservation {
         self.observe_within(PLEDGE_QUERY_TIMEOUT).await
     }
 
@@ -149,40 +149,40 @@ impl Instance {
         if self.job().is_none() && self.process().pid().is_none() {
             self.adopt().await;
         }
-        let (disk, server) = tokio::join!(self.look_at_disk(), self.look_at_server(timeout));
-        let DiskLook {
+        let (disk, server) = tokio::join!(self.observe_disk(), self.observe_server(timeout));
+        let DiskObservation {
             control,
             condition,
-            ended,
-            mark,
+            unexpected_exit,
+            data_identity,
             unrecovered,
             external_standby,
             slot_names,
         } = disk;
-        let glance = match &server {
-            Some(Ok(look)) => Glance::of(look, control.as_ref()),
+        let standby_status = match &server {
+            Some(Ok(status)) => StandbyStatus::from_row(status, control.as_ref()),
             _ => None,
         };
         let certified = match &server {
-            Some(Ok(look)) => Some(self.is_certified(look.certificate.as_deref())),
+            Some(Ok(status)) => Some(self.is_certified(status.certificate.as_deref())),
             _ => None,
         };
         let server = match (self.job(), server) {
             (Some(job), _) => Server::Busy { job: job.to_owned() },
-            (None, Some(Ok(look))) => self.interpret(look).await,
+            (None, Some(Ok(status))) => self.interpret(status).await,
             (None, Some(Err(condition))) => condition,
             (None, None) => match condition {
-                Some(Condition::Absent) => Server::NoData,
-                Some(Condition::Usable | Condition::HalfRewound(_)) => Server::Down,
-                Some(Condition::Unusable(why)) => Server::Unusable { why },
+                Some(DataDirCondition::Absent) => Server::NoData,
+                Some(DataDirCondition::Usable | DataDirCondition::HalfRewound(_)) => Server::Down,
+                Some(DataDirCondition::Unusable(why)) => Server::Unusable { why },
                 None => Server::Unresponsive {
                     why: "the disk of the data directory is not responding".to_owned(),
                 },
             },
         };
-        let not_streaming = self.not_streaming(&server, glance).await;
+        let not_streaming = self.not_streaming(&server, standby_status).await;
         let missing_slots = match &server {
-            Server::Standby(_) => self.copies().missing(self.process().pid()),
+            Server::Standby(_) => self.slot_copies().missing(self.process().pid()),
             _ => MissingSlots::default(),
         };
         let lowered = match &server {
@@ -207,7 +207,7 @@ impl Instance {
             control: control.map(|control| control.file),
             version_num: self.version_num(),
             postmaster_pid: self.process().pid(),
-            trouble: self.trouble().or(ended).or_else(|| self.denied()),
+            trouble: self.last_error().or(unexpected_exit).or_else(|| self.login_error()),
             pending_restart,
             without_effect: self
                 .memory()
@@ -216,15 +216,15 @@ impl Instance {
                 .unwrap_or_else(PoisonError::into_inner)
                 .clone(),
             vitals: Default::default(),
-            data: mark.id,
-            strayed: mark.strayed,
+            data: data_identity.id,
+            strayed: data_identity.diverged,
             unrecovered,
             external_standby,
             slot_names,
             not_streaming,
             missing_slots,
             overridden_settings: self.overridden_by_node_file(),
-            outside_slots: self.outside_slots(),
+            outside_slots: self.external_slots(),
             lowered,
             certified,
             wal_scan: None,
@@ -235,22 +235,22 @@ impl Instance {
     /// respond.
     pub async fn data_id(&self) -> Option<DataId> {
         let instance = self.clone();
-        let mark = self
-            .on_disk(move || data_mark::read(&instance.config().data_dir))
+        let data_identity = self
+            .with_disk_timeout(move || data_id::read(&instance.config().data_dir))
             .await;
-        mark.filter(|mark| mark.strayed.is_none())?.id
+        data_identity.filter(|data_identity| data_identity.diverged.is_none())?.id
     }
 
     /// Marks the data directory as diverged until it is rewound or replaced.
-    pub async fn mark_strayed(&self, why: &str) -> Result<(), PgError> {
+    pub async fn mark_diverged(&self, why: &str) -> Result<(), PgError> {
         let instance = self.clone();
         let why = why.to_owned();
-        let marked = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let data_dir = &instance.config().data_dir;
-            instance.remember_strayed(data_mark::newest_timeline(data_dir));
-            data_mark::stray(data_dir, &why)
+            instance.record_diverged_timeline(data_id::newest_timeline(data_dir));
+            data_id::mark_diverged(data_dir, &why)
         });
-        marked.await.map_err(|error| PgError::Process {
+        task.await.map_err(|error| PgError::Process {
             action: "mark the data directory".to_owned(),
             source: std::io::Error::other(error),
         })?
@@ -259,10 +259,10 @@ impl Instance {
     /// Returns the highest timeline that this node has or had, whichever server created it.
     pub async fn newest_timeline(&self) -> Option<TimelineId> {
         let instance = self.clone();
-        let on_disk = self
-            .on_disk(move || data_mark::newest_timeline(&instance.config().data_dir))
+        let from_disk = self
+            .with_disk_timeout(move || data_id::newest_timeline(&instance.config().data_dir))
             .await;
-        on_disk.flatten().max(self.strayed_on())
+        from_disk.flatten().max(self.diverged_timeline())
     }
 
     /// Returns the end of this standby's durable WAL, with its timeline.
@@ -271,77 +271,77 @@ impl Instance {
     ///
     /// Fails if no standby responds. Also fails until it has read all WAL that was on disk at its start, because the
     /// end is unknown before that.
-    pub async fn tail_position(&self) -> Result<Position, PgError> {
-        let look = self.ask(PLEDGE_QUERY_TIMEOUT).await?;
-        let doing = "determine the standby's WAL position";
-        if !look.standby {
+    pub async fn standby_wal_end(&self) -> Result<Position, PgError> {
+        let status = self.query_status(PLEDGE_QUERY_TIMEOUT).await?;
+        let action = "determine the standby's WAL position";
+        if !status.standby {
             return Err(PgError::Sql {
-                doing,
+                action,
                 why: "this server is not in recovery".to_owned(),
             });
         }
         let instance = self.clone();
-        let position = self.on_disk(move || instance.position_of(&look)).await.flatten();
+        let position = self.with_disk_timeout(move || instance.position_of(&status)).await.flatten();
         position.ok_or_else(|| PgError::Deadline {
-            doing,
-            after: SERVER_DEADLINE,
+            action,
+            after: SERVER_TIMEOUT,
             why: "the standby is still reading the WAL that was on disk at startup; try again".to_owned(),
         })
     }
 
     /// Runs the status query on the control session. Retries once if the connection was lost.
-    pub(crate) async fn ask(&self, deadline: Duration) -> Result<Look, PgError> {
+    pub(crate) async fn query_status(&self, deadline: Duration) -> Result<StatusRow, PgError> {
         let begun = Instant::now();
-        match self.ask_once(deadline).await {
-            Err(PgError::Connect { .. }) => self.ask_once(deadline.saturating_sub(begun.elapsed())).await,
+        match self.query_status_once(deadline).await {
+            Err(PgError::Connect { .. }) => self.query_status_once(deadline.saturating_sub(begun.elapsed())).await,
             result => result,
         }
     }
 
-    async fn ask_once(&self, deadline: Duration) -> Result<Look, PgError> {
+    async fn query_status_once(&self, deadline: Duration) -> Result<StatusRow, PgError> {
         let begun = Instant::now();
-        let doing = "query the server status";
+        let action = "query the server status";
         let with_pending = self.memory().pending.is_due();
         let (postmaster, row) = self
-            .with_control(doing, deadline, move |open| {
+            .with_control(action, deadline, move |open| {
                 async move {
                     let status = match &mut open.status {
                         Some(status) => status,
-                        none => none.insert(open.session.prepare(doing, LOOK, NO_TIMEOUT).await?),
+                        none => none.insert(open.session.prepare(action, STATUS_SQL, NO_TIMEOUT).await?),
                     };
                     let row = open
                         .session
-                        .query_one(doing, status, &[&with_pending], NO_TIMEOUT)
+                        .query_one(action, status, &[&with_pending], NO_TIMEOUT)
                         .await?;
                     Ok((open.postmaster, row))
                 }
                 .boxed()
             })
             .await?;
-        let look: Look = serde_json::from_str(row.get(0)).map_err(|error| PgError::Sql {
-            doing,
+        let status: StatusRow = serde_json::from_str(row.get(0)).map_err(|error| PgError::Sql {
+            action,
             why: format!("could not parse the response: {error}"),
         })?;
         self.memory().connected.store(postmaster, Ordering::SeqCst);
-        self.came_up();
-        if !look.standby {
+        self.record_successful_start();
+        if !status.standby {
             self.control().vacate_template();
         }
         // A restored server is caught up at its target, although it has later WAL on disk.
-        let at_target = look.paused == Some(true) && look.has_target == Some(true);
-        if look.standby && (look.receive.is_some() || look.waits_for_wal() || at_target) {
+        let at_target = status.paused == Some(true) && status.has_target == Some(true);
+        if status.standby && (status.receive.is_some() || status.waits_for_wal() || at_target) {
             self.memory().caught_up.store(postmaster, Ordering::SeqCst);
         }
         if with_pending {
-            let mut pending = look.pending_restart.clone().unwrap_or_default();
-            pending.extend(self.newer_programs(look.version));
+            let mut pending = status.pending_restart.clone().unwrap_or_default();
+            pending.extend(self.pending_binary_version(status.version));
             self.memory().pending.store(begun, pending);
         }
-        Ok(look)
+        Ok(status)
     }
 
     /// Returns `None` if no server is running.
-    async fn look_at_server(&self, timeout: Duration) -> Option<Result<Look, Server>> {
+    async fn observe_server(&self, timeout: Duration) -> Option<Result<StatusRow, Server>> {
         let pid = self.process().pid()?;
         if self
             .postmaster_process()
@@ -351,21 +351,21 @@ impl Instance {
             let why = "the postmaster is stopped by a signal and accepts no connections".to_owned();
             return Some(Err(Server::Unresponsive { why }));
         }
-        let look = self.ask(timeout).await;
+        let status = self.query_status(timeout).await;
         // Discard the result if the server died during the query.
         self.process().pid()?;
-        Some(look.map_err(|error| match error {
+        Some(status.map_err(|error| match error {
             PgError::NotReady { .. } => Server::Starting,
-            error => self.silent(pid, &error),
+            error => self.classify_failure(pid, &error),
         }))
     }
 
     /// Classifies a server whose status query failed. If it has never served a session and the connection failed, it
     /// counts as starting. Otherwise it is unresponsive.
-    fn silent(&self, pid: i32, error: &PgError) -> Server {
+    fn classify_failure(&self, pid: i32, error: &PgError) -> Server {
         let never_answered = !self.has_served(pid);
         match error {
-            PgError::Connect { answered, .. } if never_answered && !is_full(error) => {
+            PgError::Connect { answered, .. } if never_answered && !is_too_many_connections(error) => {
                 let denied = answered.then(|| {
                     format!(
                         "{error}; the agent connects as superuser \"{}\"; set postgres.superuser if the \
@@ -387,7 +387,7 @@ impl Instance {
     }
 
     /// Returns the running server's login error, if it has never accepted the agent.
-    fn denied(&self) -> Option<String> {
+    fn login_error(&self) -> Option<String> {
         let pid = self.process().pid()?;
         let denied = self
             .memory()
@@ -403,39 +403,39 @@ impl Instance {
     }
 
     /// Reads the data directory. If the disk does not respond, returns the last known control file and identity.
-    async fn look_at_disk(&self) -> DiskLook {
+    async fn observe_disk(&self) -> DiskObservation {
         let instance = self.clone();
         let running = self.process().pid().is_some();
-        let looked = self
-            .on_disk(move || {
+        let observed = self
+            .with_disk_timeout(move || {
                 let control = instance.control_data().ok().flatten();
                 let data_dir = &instance.config().data_dir;
-                let external_standby = crate::server::running::is_external_standby(data_dir);
+                let external_standby = crate::server::adopt::is_external_standby(data_dir);
                 let slot_names = crate::replication::logical_slots::slot_names(data_dir);
                 if running {
-                    let mark = data_mark::ensure(data_dir).unwrap_or_else(|error| {
+                    let data_identity = data_id::ensure(data_dir).unwrap_or_else(|error| {
                         tracing::warn!(%error, "could not write the identity marker of the data directory; the node does \
                              not count as in sync");
-                        data_mark::read(data_dir)
+                        data_id::read(data_dir)
                     });
-                    return DiskLook {
+                    return DiskObservation {
                         control,
-                        mark,
+                        data_identity,
                         external_standby,
                         slot_names,
-                        ..DiskLook::default()
+                        ..DiskObservation::default()
                     };
                 }
-                let ended = instance.process().last_end().map(|how| {
-                    let (said, log) = instance.log_tail();
-                    format!("{how}; the last lines of {}: {said}", log.display())
+                let unexpected_exit = instance.process().last_unexpected_exit().map(|how| {
+                    let (output, log) = instance.log_tail();
+                    format!("{how}; the last lines of {}: {output}", log.display())
                 });
-                DiskLook {
+                DiskObservation {
                     control,
                     condition: Some(instance.condition()),
-                    ended,
-                    mark: data_mark::read(data_dir),
-                    unrecovered: data_mark::is_unrecovered(data_dir),
+                    unexpected_exit,
+                    data_identity: data_id::read(data_dir),
+                    unrecovered: data_id::is_unrecovered(data_dir),
                     external_standby,
                     slot_names,
                 }
@@ -446,61 +446,61 @@ impl Instance {
             .control
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let mut last_mark = self.memory().mark.lock().unwrap_or_else(PoisonError::into_inner);
-        match looked {
-            Some(looked) => {
-                *last = looked.control;
-                last_mark.clone_from(&looked.mark);
-                looked
+        let mut last_identity = self.memory().data_identity.lock().unwrap_or_else(PoisonError::into_inner);
+        match observed {
+            Some(observed) => {
+                *last = observed.control;
+                last_identity.clone_from(&observed.data_identity);
+                observed
             }
-            None => DiskLook {
+            None => DiskObservation {
                 control: *last,
-                mark: last_mark.clone(),
+                data_identity: last_identity.clone(),
                 // An external standby cannot be ruled out, so the node must not be promoted at bootstrap.
                 external_standby: true,
-                ..DiskLook::default()
+                ..DiskObservation::default()
             },
         }
     }
 
-    pub(crate) fn condition(&self) -> Condition {
-        if let Some(why) = self.served_by_another() {
-            return Condition::Unusable(why);
+    pub(crate) fn condition(&self) -> DataDirCondition {
+        if let Some(why) = self.foreign_server_reason() {
+            return DataDirCondition::Unusable(why);
         }
         let condition = inspect(&self.config().data_dir, self.account(), self.binaries());
-        match rewind::unfinished(&self.config().state_dir) {
-            Some(why) if condition != Condition::Absent => Condition::HalfRewound(why),
+        match rewind::interrupted_rewind(&self.config().state_dir) {
+            Some(why) if condition != DataDirCondition::Absent => DataDirCondition::HalfRewound(why),
             _ => condition,
         }
     }
 
     /// Runs `work` on a blocking thread. Returns `None` if it takes too long.
-    pub(crate) async fn on_disk<T: Send + 'static>(
+    pub(crate) async fn with_disk_timeout<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let turn = Arc::clone(&self.memory().disk);
+        let permit = Arc::clone(&self.memory().disk);
         let waiting = async move {
-            let turn = turn.lock_owned().await;
-            let worked = tokio::task::spawn_blocking(move || {
-                let _turn = turn;
+            let permit = permit.lock_owned().await;
+            let task = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
                 work()
             });
-            worked.await.ok()
+            task.await.ok()
         };
-        tokio::time::timeout(DISK_DEADLINE, waiting).await.ok().flatten()
+        tokio::time::timeout(DISK_TIMEOUT, waiting).await.ok().flatten()
     }
 
-    async fn interpret(&self, look: Look) -> Server {
+    async fn interpret(&self, status: StatusRow) -> Server {
         let instance = self.clone();
         let unknown = Server::Unresponsive {
             why: "the disk of the data directory is not responding".to_owned(),
         };
-        self.on_disk(move || {
-            if look.standby {
-                instance.as_standby(look)
+        self.with_disk_timeout(move || {
+            if status.standby {
+                instance.as_standby(status)
             } else {
-                instance.as_primary(look)
+                instance.as_primary(status)
             }
         })
         .await
@@ -509,32 +509,32 @@ impl Instance {
 
     /// A standby whose end of WAL is not known yet counts as starting. Reporting too low a position could lose an
     /// acknowledged commit beyond it.
-    fn as_standby(&self, look: Look) -> Server {
-        let Some(position) = self.position_of(&look) else {
+    fn as_standby(&self, status: StatusRow) -> Server {
+        let Some(position) = self.position_of(&status) else {
             return Server::Starting;
         };
         Server::Standby(StandbyView {
             position,
-            replay: look.replay.unwrap_or_default(),
-            replay_age_ms: look.replay_age_ms,
-            upstream: look.conninfo.as_deref().and_then(upstream_in),
-            receiver: look.receiver.map(|receiver| Receiver {
+            replay: status.replay.unwrap_or_default(),
+            replay_age_ms: status.replay_age_ms,
+            upstream: status.conninfo.as_deref().and_then(parse_upstream),
+            receiver: status.receiver.map(|receiver| Receiver {
                 streaming: receiver.status.as_deref() == Some("streaming"),
                 latest_end: receiver.latest_end.unwrap_or_default(),
             }),
-            replay_paused: look.paused.unwrap_or(false),
+            replay_paused: status.paused.unwrap_or(false),
         })
     }
 
-    fn as_primary(&self, look: Look) -> Server {
-        let changed = |confirmed: &Confirmed| {
-            confirmed.conf.synchronous_standby_names != look.synchronous_standby_names
+    fn as_primary(&self, status: StatusRow) -> Server {
+        let changed = |confirmed: &ConfirmedConf| {
+            confirmed.conf.synchronous_standby_names != status.synchronous_standby_names
         };
         if self.confirmed().as_ref().is_some_and(changed) {
             // The setting was changed externally. Force a reload, although the agent has nothing new to write.
             self.set_confirmed(None);
         }
-        let timeline = look
+        let timeline = status
             .walfile
             .as_deref()
             .and_then(timeline_of_walfile)
@@ -549,29 +549,29 @@ impl Instance {
         Server::Primary(PrimaryView {
             position: Position {
                 timeline,
-                lsn: look.flush.unwrap_or_default(),
+                lsn: status.flush.unwrap_or_default(),
             },
             history,
-            synchronous_standby_names: look.synchronous_standby_names,
-            standbys: look
+            synchronous_standby_names: status.synchronous_standby_names,
+            standbys: status
                 .standbys
                 .unwrap_or_default()
                 .into_iter()
                 .map(StandbyConnection::from)
                 .collect(),
-            read_only: look.read_only,
+            read_only: status.read_only,
         })
     }
 
     /// Returns the end of a standby's durable WAL, or `None` until it has read all WAL that was on disk at its start.
-    fn position_of(&self, look: &Look) -> Option<Position> {
+    fn position_of(&self, status: &StatusRow) -> Option<Position> {
         let pid = self.process().pid()?;
         if self.memory().caught_up.load(Ordering::SeqCst) != pid {
             return None;
         }
-        let lsn = look.receive.max(look.replay)?;
+        let lsn = status.receive.max(status.replay)?;
         let data_dir = &self.config().data_dir;
-        let received = look.receiver.as_ref().and_then(|receiver| receiver.timeline);
+        let received = status.receiver.as_ref().and_then(|receiver| receiver.timeline);
         let timeline = match received {
             Some(timeline) => timeline,
             None => {
@@ -583,7 +583,7 @@ impl Instance {
         // A copy that was started on this timeline may lack its history file. All its WAL is then on this timeline.
         let owner = self
             .history(timeline)
-            .map_or(timeline, |history| wal_files::owner_of(&history, lsn));
+            .map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
         Some(self.with_partial_record(Position { timeline: owner, lsn }))
     }
 

@@ -6,8 +6,8 @@ use crate::sql::session::Session;
 use crate::{Instance, PgError};
 use std::time::Duration;
 
-const DOING: &str = "create the roles for replication and rewind";
-const WITHIN: Duration = Duration::from_secs(5);
+const ACTION: &str = "create the roles for replication and rewind";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The functions that `pg_rewind` calls on its source.
 const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_ls_dir(text, boolean, boolean)",
@@ -27,7 +27,7 @@ impl Instance {
         let credentials = self.credentials();
         // Commit locally, because no standby may be able to connect until its role exists.
         let settings = ["synchronous_commit=local"];
-        let session = self.session(&settings, WITHIN).await?;
+        let session = self.session(&settings, SQL_TIMEOUT).await?;
         let (replication, rewind) = (&credentials.replication_user, &credentials.rewind_user);
         ensure_role(
             &session,
@@ -55,18 +55,18 @@ impl Instance {
                 quote_name(rewind)
             ));
         }
-        session.execute(DOING, &grants.join("; "), WITHIN).await
+        session.execute(ACTION, &grants.join("; "), SQL_TIMEOUT).await
     }
 
     /// Applies the latest passwords to the WAL receiver's password file and, on a primary, to the roles. A stopped
     /// server gets them at its start.
-    pub async fn take_up_credentials(&self) -> Result<(), PgError> {
+    pub async fn apply_credentials(&self) -> Result<(), PgError> {
         let Some(conf) = self.last_conf().filter(|_| self.process().current().is_some()) else {
             return Ok(());
         };
         self.reconfigure(&conf).await?;
-        let session = self.session(&[], WITHIN).await?;
-        let standby = session.text(DOING, "SELECT pg_is_in_recovery()", WITHIN).await?;
+        let session = self.session(&[], SQL_TIMEOUT).await?;
+        let standby = session.text(ACTION, "SELECT pg_is_in_recovery()", SQL_TIMEOUT).await?;
         match standby.as_deref() {
             Some("f") => self.ensure_roles().await,
             _ => Ok(()),
@@ -77,7 +77,7 @@ impl Instance {
 /// Returns the SQL that creates the upgrade's role or sets its password. It contains only the password's SCRAM
 /// verifier.
 #[must_use]
-pub fn role_for_upgrades(password: &str) -> String {
+pub fn upgrade_role_sql(password: &str) -> String {
     let verifier = sql_literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));
     // Settings of a role override those of a database, in replication workers too.
     let overrides = [
@@ -99,7 +99,7 @@ pub fn role_for_upgrades(password: &str) -> String {
 async fn ensure_role(
     session: &Session,
     name: &str,
-    rights: &str,
+    attributes: &str,
     password: &str,
     superuser: &str,
 ) -> Result<(), PgError> {
@@ -107,7 +107,7 @@ async fn ensure_role(
         "SELECT rolsuper FROM pg_roles WHERE rolname = {}",
         sql_literal(name)
     );
-    let found = session.text(DOING, &find, WITHIN).await?;
+    let found = session.text(ACTION, &find, SQL_TIMEOUT).await?;
     if found.as_deref() == Some("t") || name == superuser {
         return Err(PgError::RoleIsSuperuser {
             role: name.to_owned(),
@@ -116,6 +116,6 @@ async fn ensure_role(
     let verb = if found.is_some() { "ALTER" } else { "CREATE" };
     let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
     let (role, verifier) = (quote_name(name), sql_literal(&verifier));
-    let sql = format!("{verb} ROLE {role} WITH LOGIN {rights} PASSWORD {verifier}");
-    session.execute(DOING, &sql, WITHIN).await
+    let sql = format!("{verb} ROLE {role} WITH LOGIN {attributes} PASSWORD {verifier}");
+    session.execute(ACTION, &sql, SQL_TIMEOUT).await
 }

@@ -1,25 +1,25 @@
 //! Implements [`SchemaServer`]: the sessions, schema dumps and temporary servers that schema changes need.
 
-use crate::sql::session::{Session, said};
+use crate::sql::session::{Session, error_message};
 use crate::{Instance, PgError, while_program_works};
-use agent_core::units::Span;
+use agent_core::units::HumanDuration;
 use agent_ports::{SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
 use futures::future::BoxFuture;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `application_name` of rollout sessions. It identifies them again after their agent has died.
 pub const ROLLOUT_APPLICATION: &str = "pgctl-rollout";
 /// The `application_name` of the agent's monitoring sessions.
-const WATCHER_APPLICATION: &str = "pgctl-agent";
+const AGENT_APPLICATION: &str = "pgctl-agent";
 /// How long `pg_dump` may wait for one response.
-const DUMP_STALL: Duration = Duration::from_secs(120);
+const DUMP_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl SqlSession for Session {
     fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>> {
-        Box::pin(async move { self.answer(sql).await.map_err(|error| sql_error(&error)) })
+        Box::pin(async move { self.query_without_timeout(sql).await.map_err(|error| sql_error(&error)) })
     }
 
     fn take_notices(&mut self) -> Vec<String> {
@@ -33,20 +33,20 @@ fn sql_error(error: &tokio_postgres::Error) -> SqlError {
             .code()
             .filter(|_| !error.is_closed())
             .map(|code| code.code().to_owned()),
-        message: said(error),
+        message: error_message(error),
     }
 }
 
 /// Converts a failed login. It keeps its SQLSTATE if the server rejected the role, password or database.
-pub(crate) fn not_opened(error: &PgError) -> SqlError {
+pub(crate) fn login_sql_error(error: &PgError) -> SqlError {
     let message = error.to_string();
-    let refused = [
+    let rejection_codes = [
         SqlState::INVALID_CATALOG_NAME,
         SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
         SqlState::INVALID_PASSWORD,
         SqlState::INSUFFICIENT_PRIVILEGE,
     ];
-    let code = refused
+    let code = rejection_codes
         .iter()
         .map(SqlState::code)
         .find(|code| message.contains(&format!("SQLSTATE {code}")));
@@ -64,12 +64,12 @@ impl SchemaServer for Instance {
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
         Box::pin(async move {
-            let mut startup = self.untroubled();
+            let mut startup = self.neutral_settings();
             startup.push("default_transaction_read_only=off");
             let (name, application) = match role {
                 SqlRole::Agent => {
                     startup.push("search_path=pg_catalog");
-                    (self.config().superuser.as_str(), WATCHER_APPLICATION)
+                    (self.config().superuser.as_str(), AGENT_APPLICATION)
                 }
                 SqlRole::Rollout => {
                     let role = self.rollout_role().ok_or_else(|| SqlError {
@@ -85,9 +85,9 @@ impl SchemaServer for Instance {
             };
             startup.extend(settings);
             let session = self
-                .session_as(name, database, application, &startup, CONNECT_WITHIN)
+                .session_as(name, database, application, &startup, CONNECT_TIMEOUT)
                 .await
-                .map_err(|error| not_opened(&error))?;
+                .map_err(|error| login_sql_error(&error))?;
             Ok(Box::new(session) as Box<dyn SqlSession>)
         })
     }
@@ -108,20 +108,20 @@ impl SchemaServer for Instance {
                     crate::configuration::conf_text::write_conninfo(&[("dbname", database)])
                 ))
                 .env("LC_ALL", "C")
-                .env("PGAPPNAME", WATCHER_APPLICATION)
+                .env("PGAPPNAME", AGENT_APPLICATION)
                 .stdin(Stdio::null())
                 .stdout(Stdio::piped())
                 .stderr(Stdio::piped());
             let mut command = tokio::process::Command::from(command);
             let failed = |error: std::io::Error| format!("could not run {}: {error}", path.display());
             let child = command.kill_on_drop(true).spawn().map_err(failed)?;
-            let done = while_program_works(child.id(), DUMP_STALL, child.wait_with_output())
+            let done = while_program_works(child.id(), DUMP_STALL_TIMEOUT, child.wait_with_output())
                 .await
-                .ok_or_else(|| format!("pg_dump made no progress for {}", Span(DUMP_STALL)))?
+                .ok_or_else(|| format!("pg_dump made no progress for {}", HumanDuration(DUMP_STALL_TIMEOUT)))?
                 .map_err(failed)?;
             if !done.status.success() {
-                let said = String::from_utf8_lossy(&done.stderr);
-                return Err(format!("pg_dump failed ({}): {}", done.status, said.trim()));
+                let stderr = String::from_utf8_lossy(&done.stderr);
+                return Err(format!("pg_dump failed ({}): {}", done.status, stderr.trim()));
             }
             String::from_utf8(done.stdout).map_err(|error| format!("the dump is not UTF-8: {error}"))
         })
@@ -129,7 +129,7 @@ impl SchemaServer for Instance {
 
     fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, String>> {
         Box::pin(async move {
-            let server = crate::sql::scratch::start(self).await?;
+            let server = crate::sql::temp_server::start(self).await?;
             Ok(Box::new(server) as Box<dyn ScratchServer>)
         })
     }
@@ -157,11 +157,11 @@ impl SchemaServer for Instance {
         ready.count() as u64
     }
 
-    fn room(&self) -> Option<(u64, u64)> {
+    fn disk_space(&self) -> Option<(u64, u64)> {
         let data = &self.config().data_dir;
         [data.clone(), data.join("pg_wal")]
             .iter()
-            .filter_map(|folder| nix::sys::statvfs::statvfs(folder).ok())
+            .filter_map(|dir| nix::sys::statvfs::statvfs(dir).ok())
             .map(|found| {
                 let unit = found.fragment_size();
                 (found.blocks_available() * unit, found.blocks() * unit)

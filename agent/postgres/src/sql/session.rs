@@ -11,11 +11,11 @@ use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 
-const APPLICATION: &str = "pgctl-agent";
+const APPLICATION_NAME: &str = "pgctl-agent";
 /// The database that holds the agents' few objects, unless it was renamed.
-const DATABASE: &str = "postgres";
+const DEFAULT_DATABASE: &str = "postgres";
 /// This database exists on every server. Sessions must not stay in it, because they block `CREATE DATABASE`.
-pub(crate) const TEMPLATE: &str = "template1";
+pub(crate) const TEMPLATE_DATABASE: &str = "template1";
 /// For work that its caller supervises in another way.
 pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 /// A login that waits for a lock occupies a backend even after its client has left. So the agent never abandons one,
@@ -78,7 +78,7 @@ impl Session {
             Err(_) => {
                 let why = format!("no response from {to}; the server may be hung");
                 return Err(PgError::Deadline {
-                    doing: "connect",
+                    action: "connect",
                     after: deadline,
                     why,
                 });
@@ -107,20 +107,20 @@ impl Session {
     }
 
     /// Runs statements and discards their rows.
-    pub async fn execute(&self, doing: &'static str, sql: &str, deadline: Duration) -> Result<(), PgError> {
-        self.bounded(doing, deadline, self.client.batch_execute(sql))
+    pub async fn execute(&self, action: &'static str, sql: &str, deadline: Duration) -> Result<(), PgError> {
+        self.with_timeout(action, deadline, self.client.batch_execute(sql))
             .await
     }
 
     /// Returns the first column of the first row as text. `None` if there is no row or the value is NULL.
     pub async fn text(
         &self,
-        doing: &'static str,
+        action: &'static str,
         sql: &str,
         deadline: Duration,
     ) -> Result<Option<String>, PgError> {
         Ok(self
-            .rows(doing, sql, deadline)
+            .rows(action, sql, deadline)
             .await?
             .into_iter()
             .next()
@@ -130,38 +130,38 @@ impl Session {
     /// Returns all rows as text.
     pub async fn rows(
         &self,
-        doing: &'static str,
+        action: &'static str,
         sql: &str,
         deadline: Duration,
     ) -> Result<Vec<Vec<Option<String>>>, PgError> {
         let messages = self
-            .bounded(doing, deadline, self.client.simple_query(sql))
+            .with_timeout(action, deadline, self.client.simple_query(sql))
             .await?;
         Ok(text_rows(messages))
     }
 
     pub async fn prepare(
         &self,
-        doing: &'static str,
+        action: &'static str,
         sql: &str,
         deadline: Duration,
     ) -> Result<Statement, PgError> {
-        self.bounded(doing, deadline, self.client.prepare(sql)).await
+        self.with_timeout(action, deadline, self.client.prepare(sql)).await
     }
 
     pub async fn query_one(
         &self,
-        doing: &'static str,
+        action: &'static str,
         statement: &Statement,
         parameters: &[&(dyn ToSql + Sync)],
         deadline: Duration,
     ) -> Result<Row, PgError> {
-        self.bounded(doing, deadline, self.client.query_one(statement, parameters))
+        self.with_timeout(action, deadline, self.client.query_one(statement, parameters))
             .await
     }
 
     /// Returns all rows as text, without a timeout and with the driver's error type.
-    pub async fn answer(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, tokio_postgres::Error> {
+    pub async fn query_without_timeout(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, tokio_postgres::Error> {
         let messages = self.client.simple_query(sql).await?;
         Ok(text_rows(messages))
     }
@@ -184,9 +184,9 @@ impl Session {
         warnings
     }
 
-    async fn bounded<T>(
+    async fn with_timeout<T>(
         &self,
-        doing: &'static str,
+        action: &'static str,
         deadline: Duration,
         answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, PgError> {
@@ -195,16 +195,16 @@ impl Session {
             Ok(Err(error)) if error.is_closed() || error.code() == Some(&SqlState::ADMIN_SHUTDOWN) => {
                 Err(PgError::Connect {
                     to: self.to.clone(),
-                    why: said(&error),
+                    why: error_message(&error),
                     answered: false,
                 })
             }
             Ok(Err(error)) => Err(PgError::Sql {
-                doing,
-                why: said(&error),
+                action,
+                why: error_message(&error),
             }),
             Err(_) => Err(PgError::Deadline {
-                doing,
+                action,
                 after: deadline,
                 why: "the server did not respond; it may be hung, or waiting for a lock or a standby"
                     .to_owned(),
@@ -214,27 +214,27 @@ impl Session {
 }
 
 /// Formats an error with the server's SQLSTATE, detail and hint.
-pub(crate) fn said(error: &tokio_postgres::Error) -> String {
-    let Some(answer) = error.as_db_error() else {
+pub(crate) fn error_message(error: &tokio_postgres::Error) -> String {
+    let Some(db_error) = error.as_db_error() else {
         let cause = std::error::Error::source(error).map(|source| format!(": {source}"));
         return format!("{error}{}", cause.unwrap_or_default());
     };
-    let mut text = format!("{} (SQLSTATE {})", answer.message(), answer.code().code());
-    for more in [answer.detail(), answer.hint()].into_iter().flatten() {
+    let mut text = format!("{} (SQLSTATE {})", db_error.message(), db_error.code().code());
+    for extra in [db_error.detail(), db_error.hint()].into_iter().flatten() {
         text.push_str("; ");
-        text.push_str(more);
+        text.push_str(extra);
     }
     text
 }
 
 /// Returns whether the server rejected a login because it has no free connections. That is not a health problem: the
 /// agent's persistent session continues.
-pub fn is_full(error: &PgError) -> bool {
+pub fn is_too_many_connections(error: &PgError) -> bool {
     matches!(error, PgError::Connect { why, .. } if why.contains(SqlState::TOO_MANY_CONNECTIONS.code()))
 }
 
 /// Returns whether the database does not exist or does not allow connections.
-fn is_without_database(error: &PgError) -> bool {
+fn is_database_unavailable(error: &PgError) -> bool {
     let codes = [
         SqlState::INVALID_CATALOG_NAME,
         SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -253,7 +253,7 @@ impl Instance {
 
     /// Returns startup options that disable settings that would terminate, delay or alter the agent's sessions. They
     /// override values set for the role, the database or the server.
-    pub(crate) fn untroubled(&self) -> Vec<&'static str> {
+    pub(crate) fn neutral_settings(&self) -> Vec<&'static str> {
         let mut startup = vec![
             "statement_timeout=0",
             "lock_timeout=0",
@@ -281,7 +281,7 @@ impl Instance {
             settings,
         ]
         .concat();
-        self.session_as_others(&settings, deadline).await
+        self.session_with_default_access(&settings, deadline).await
     }
 
     /// Opens a read-write superuser session in `database`.
@@ -297,18 +297,18 @@ impl Instance {
         settings: &[&str],
         deadline: Duration,
     ) -> Result<Session, PgError> {
-        let startup = [&self.startup(), settings].concat();
+        let startup = [&self.startup_settings(), settings].concat();
         self.session_as(
             &self.config().superuser,
             database,
-            APPLICATION,
+            APPLICATION_NAME,
             &startup,
             deadline,
         )
         .await
     }
 
-    fn startup(&self) -> Vec<&'static str> {
+    fn startup_settings(&self) -> Vec<&'static str> {
         let mut startup = vec![
             "role=none",
             "session_preload_libraries=",
@@ -316,7 +316,7 @@ impl Instance {
             "log_statement=none",
             "log_min_duration_statement=-1",
         ];
-        startup.extend(self.untroubled());
+        startup.extend(self.neutral_settings());
         if self.major() >= 17 {
             // A login event trigger could reject the session.
             startup.push("event_triggers=off");
@@ -325,22 +325,22 @@ impl Instance {
     }
 
     /// Like [`Instance::session`], but does not override `default_transaction_read_only` or set a lock timeout.
-    pub(crate) async fn session_as_others(
+    pub(crate) async fn session_with_default_access(
         &self,
         settings: &[&str],
         deadline: Duration,
     ) -> Result<Session, PgError> {
-        let startup = [&self.startup(), settings].concat();
+        let startup = [&self.startup_settings(), settings].concat();
         let begun = Instant::now();
         let superuser = &self.config().superuser;
-        let (database, left) = (self.database(), || deadline.saturating_sub(begun.elapsed()));
+        let (database, remaining) = (self.database(), || deadline.saturating_sub(begun.elapsed()));
         match self
-            .session_as(superuser, &database, APPLICATION, &startup, left())
+            .session_as(superuser, &database, APPLICATION_NAME, &startup, remaining())
             .await
         {
-            Err(error) if is_without_database(&error) => {
-                let found = self.find_database(&startup, left()).await?;
-                self.session_as(superuser, &found, APPLICATION, &startup, left())
+            Err(error) if is_database_unavailable(&error) => {
+                let found = self.find_database(&startup, remaining()).await?;
+                self.session_as(superuser, &found, APPLICATION_NAME, &startup, remaining())
                     .await
             }
             session => session,
@@ -349,28 +349,28 @@ impl Instance {
 
     /// Returns the database that holds the agents' few objects.
     pub(crate) fn database(&self) -> String {
-        let known = self
+        let cached = self
             .memory()
             .database
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        known.clone().unwrap_or_else(|| DATABASE.to_owned())
+        cached.clone().unwrap_or_else(|| DEFAULT_DATABASE.to_owned())
     }
 
     /// Chooses the oldest database that is not a template. It is either the renamed `postgres` or the best substitute.
     async fn find_database(&self, startup: &[&str], deadline: Duration) -> Result<String, PgError> {
-        let doing = "find a database to use instead of \"postgres\"";
+        let action = "find a database to use instead of \"postgres\"";
         let superuser = &self.config().superuser;
         let session = self
-            .session_as(superuser, TEMPLATE, APPLICATION, startup, deadline)
+            .session_as(superuser, TEMPLATE_DATABASE, APPLICATION_NAME, startup, deadline)
             .await?;
         let oldest =
             "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid LIMIT 1";
         let found = session
-            .text(doing, oldest, deadline)
+            .text(action, oldest, deadline)
             .await?
             .ok_or_else(|| PgError::Sql {
-                doing,
+                action,
                 why: "only template databases exist; run CREATE DATABASE postgres".to_owned(),
             })?;
         tracing::warn!(
@@ -429,7 +429,7 @@ impl Instance {
         match tokio::time::timeout(deadline, login).await {
             Ok(Ok(session)) => session,
             Ok(Err(_)) | Err(_) => Err(PgError::Deadline {
-                doing: "connect",
+                action: "connect",
                 after: deadline,
                 why,
             }),

@@ -7,7 +7,7 @@ use agent_core::view::{StandbyConnection, Upstream};
 use serde::Deserialize;
 
 /// The status query. Each function is called only in the server role that supports it.
-pub const LOOK: &str = "
+pub const STATUS_SQL: &str = "
 WITH me AS MATERIALIZED (SELECT pg_is_in_recovery() AS standby)
 SELECT json_build_object(
   'standby', me.standby,
@@ -48,9 +48,9 @@ SELECT json_build_object(
     FROM pg_stat_get_wal_senders() sender JOIN pg_stat_get_activity(NULL) activity USING (pid)) END
 )::text FROM me";
 
-/// The result of [`LOOK`].
+/// The result of [`STATUS_SQL`].
 #[derive(Debug, Clone, Deserialize)]
-pub struct Look {
+pub struct StatusRow {
     pub standby: bool,
     pub pending_restart: Option<Vec<String>>,
     pub replay: Option<Lsn>,
@@ -75,7 +75,7 @@ pub struct Look {
     pub standbys: Option<Vec<SenderRow>>,
 }
 
-impl Look {
+impl StatusRow {
     /// Returns whether the standby has replayed all local WAL and is waiting for more.
     pub fn waits_for_wal(&self) -> bool {
         matches!(
@@ -115,7 +115,7 @@ impl From<SenderRow> for StandbyConnection {
 }
 
 /// Parses the first upstream of a `primary_conninfo`. Returns `None` if it is empty.
-pub fn upstream_in(conninfo: &str) -> Option<Upstream> {
+pub fn parse_upstream(conninfo: &str) -> Option<Upstream> {
     let mut pairs = parse_conninfo(conninfo);
     let outside = pairs.contains_key("target_session_attrs");
     Some(Upstream {
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_upstream_is_read_back_from_what_we_write() {
+    fn parses_the_agents_primary_conninfo() {
         let text = "host=10.0.0.2 port=5433 user=r passfile='/a b' application_name=n2_e5 connect_timeout=2";
         let expected = Upstream {
             host: "10.0.0.2".to_owned(),
@@ -148,8 +148,8 @@ mod tests {
             certified: false,
             outside: false,
         };
-        assert_eq!(upstream_in(text), Some(expected));
-        assert_eq!(upstream_in(""), None);
+        assert_eq!(parse_upstream(text), Some(expected));
+        assert_eq!(parse_upstream(""), None);
     }
 
     #[test]

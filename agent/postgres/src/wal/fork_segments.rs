@@ -4,7 +4,7 @@
 //! is disconnected early, that file hides the WAL in the old timeline's file, and recovery without an upstream waits
 //! forever.
 
-use super::wal_files::{folder, history, parse_segment_name, segment_name};
+use super::wal_files::{pg_wal_dir, history, parse_segment_name, segment_name};
 use crate::PgError;
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::durable_file;
@@ -18,7 +18,7 @@ const PAGE_ADDRESS: u64 = 8;
 
 /// Removes each new timeline's first segment if it ends before the switch point. The server must be stopped.
 pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Result<(), PgError> {
-    let (directory, size) = (folder(data_dir), control.segment_size);
+    let (directory, size) = (pg_wal_dir(data_dir), control.segment_size);
     let entries = std::fs::read_dir(&directory).map_err(PgError::file("read", &directory))?;
     let segments: BTreeSet<(Lsn, TimelineId)> = entries
         .flatten()

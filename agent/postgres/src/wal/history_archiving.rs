@@ -17,12 +17,12 @@ use nix::unistd::Pid;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-const DOING: &str = "archive the timeline history files";
+const ACTION: &str = "archive the timeline history files";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_POLL: Duration = Duration::from_millis(20);
 const LONGEST_POLL: Duration = Duration::from_secs(1);
 /// A setting of the replication role: `SYSTEM_ID/TIMELINE`. Unlike a table, it appears in no publication.
-const RECORD: &str = "pgctl.history_archived";
+const RECORD_PARAMETER: &str = "pgctl.history_archived";
 /// A file is assumed to be in the archive after this many rejections, with other files accepted between them.
 const MAX_REJECTIONS: u32 = 3;
 /// When a rejected file is offered again although the archiver has accepted nothing since.
@@ -30,7 +30,7 @@ const RETRY_IDLE: Duration = Duration::from_secs(60);
 
 /// A reading of `pg_stat_archiver`.
 #[derive(Debug, Clone, Copy, Default)]
-struct Archiver {
+struct ArchiverStats {
     archived: u64,
     failed: u64,
     /// The timeline whose history file failed last, if the last failure was of a history file.
@@ -39,7 +39,7 @@ struct Archiver {
 
 /// The progress of one history file.
 #[derive(Debug, Default)]
-struct Offer {
+struct HistoryFileState {
     /// While the file is queued: the archiver's failure count when it was queued.
     queued: Option<u64>,
     /// The time of the last rejection, and the archiver's success count then.
@@ -48,7 +48,7 @@ struct Offer {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum ArchiveStep {
     Wait,
     Queue,
     Withdraw,
@@ -56,26 +56,26 @@ enum Step {
     AssumeArchived,
 }
 
-impl Offer {
+impl HistoryFileState {
     /// `ready`: the file's `.ready` status file exists.
-    fn advance(&mut self, timeline: TimelineId, ready: bool, archiver: Archiver, now: Instant) -> Step {
-        let works = self
+    fn advance(&mut self, timeline: TimelineId, ready: bool, archiver: ArchiverStats, now: Instant) -> ArchiveStep {
+        let archiver_works = self
             .rejected
             .is_none_or(|(_, archived)| archived != archiver.archived);
         match self.queued {
-            Some(_) if !ready => Step::Archived,
+            Some(_) if !ready => ArchiveStep::Archived,
             Some(failed) if failed != archiver.failed && archiver.last_failed == Some(timeline) => {
                 self.queued = None;
-                self.rejections += u32::from(works);
+                self.rejections += u32::from(archiver_works);
                 self.rejected = Some((now, archiver.archived));
-                Step::Withdraw
+                ArchiveStep::Withdraw
             }
-            None if works && self.rejections >= MAX_REJECTIONS => Step::AssumeArchived,
-            None if works || self.rejected.is_some_and(|(at, _)| now >= at + RETRY_IDLE) => {
+            None if archiver_works && self.rejections >= MAX_REJECTIONS => ArchiveStep::AssumeArchived,
+            None if archiver_works || self.rejected.is_some_and(|(at, _)| now >= at + RETRY_IDLE) => {
                 self.queued = Some(archiver.failed);
-                Step::Queue
+                ArchiveStep::Queue
             }
-            _ => Step::Wait,
+            _ => ArchiveStep::Wait,
         }
     }
 }
@@ -93,24 +93,24 @@ impl Instance {
         }
         let session = self.session(&["synchronous_commit=local"], SQL_TIMEOUT).await?;
         if session
-            .text(DOING, "SHOW archive_mode", SQL_TIMEOUT)
+            .text(ACTION, "SHOW archive_mode", SQL_TIMEOUT)
             .await?
             .as_deref()
             == Some("off")
         {
             return Ok(());
         }
-        let system = self.off_thread(Instance::existing_control).await?.file.system_id;
+        let system = self.run_blocking(Instance::existing_control).await?.file.system_id;
         let role = self.credentials().replication_user;
         let sql = format!(
             "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
-             WHERE rolname = {} AND starts_with(setting, '{RECORD}={system}/')",
+             WHERE rolname = {} AND starts_with(setting, '{RECORD_PARAMETER}={system}/')",
             sql_literal(&role)
         );
-        let recorded = session.text(DOING, &sql, SQL_TIMEOUT).await?;
+        let recorded = session.text(ACTION, &sql, SQL_TIMEOUT).await?;
         let recorded = recorded.and_then(|id| id.parse().ok()).map(TimelineId);
         let mut offers = self
-            .off_thread(move |this| this.prepare_offers(first, recorded, current))
+            .run_blocking(move |this| this.prepare_offers(first, recorded, current))
             .await?;
         let mut pause = FIRST_POLL;
         while !offers.is_empty() {
@@ -118,14 +118,14 @@ impl Instance {
             pause = (pause + FIRST_POLL).min(LONGEST_POLL);
             let archiver = read_archiver(&session).await?;
             offers = self
-                .off_thread(move |this| this.advance_offers(offers, current, archiver))
+                .run_blocking(move |this| this.advance_offers(offers, current, archiver))
                 .await?;
         }
         let sql = format!(
-            "ALTER ROLE {} SET {RECORD} = '{system}/{current}'",
+            "ALTER ROLE {} SET {RECORD_PARAMETER} = '{system}/{current}'",
             quote_name(&role)
         );
-        session.execute(DOING, &sql, SQL_TIMEOUT).await
+        session.execute(ACTION, &sql, SQL_TIMEOUT).await
     }
 
     /// Lists the history files that the archive may lack, and writes the placeholders among them.
@@ -134,7 +134,7 @@ impl Instance {
         first: TimelineId,
         recorded: Option<TimelineId>,
         current: TimelineId,
-    ) -> Result<BTreeMap<TimelineId, Offer>, PgError> {
+    ) -> Result<BTreeMap<TimelineId, HistoryFileState>, PgError> {
         let data_dir = &self.config().data_dir;
         let history = wal_files::history(data_dir, current)?;
         let (mut offers, mut placeholders) = (BTreeMap::new(), Vec::new());
@@ -149,10 +149,10 @@ impl Instance {
             let skipped = !exists && timeline > first && history.end_of(timeline).is_none();
             if skipped || is_placeholder(data_dir, timeline) {
                 placeholders.push(timeline);
-                offers.insert(timeline, Offer::default());
+                offers.insert(timeline, HistoryFileState::default());
             } else if exists && (was_queued || timeline > first) {
                 // The primary of that timeline may have failed before it had archived its history.
-                offers.insert(timeline, Offer::default());
+                offers.insert(timeline, HistoryFileState::default());
             }
         }
         self.write_placeholders(placeholders.into_iter())?;
@@ -162,39 +162,39 @@ impl Instance {
     /// Takes the next step for each file, and returns those that are not archived yet.
     fn advance_offers(
         &self,
-        offers: BTreeMap<TimelineId, Offer>,
+        offers: BTreeMap<TimelineId, HistoryFileState>,
         current: TimelineId,
-        archiver: Archiver,
-    ) -> Result<BTreeMap<TimelineId, Offer>, PgError> {
+        archiver: ArchiverStats,
+    ) -> Result<BTreeMap<TimelineId, HistoryFileState>, PgError> {
         let status = |timeline, status| status_path(&self.config().data_dir, timeline, status);
         if status(current, "ready").exists() {
             return Ok(offers);
         }
-        let (mut left, mut wake) = (BTreeMap::new(), false);
+        let (mut pending, mut wake) = (BTreeMap::new(), false);
         for (timeline, mut offer) in offers {
             let ready = status(timeline, "ready");
             match offer.advance(timeline, ready.exists(), archiver, Instant::now()) {
-                Step::Archived => continue,
-                Step::AssumeArchived => {
+                ArchiveStep::Archived => continue,
+                ArchiveStep::AssumeArchived => {
                     tracing::warn!(
                         "archive_command accepts other files but rejects \"{:08X}.history\"; check that the archive already has this file",
                         timeline.0
                     );
                     continue;
                 }
-                Step::Queue => {
+                ArchiveStep::Queue => {
                     durable_file::remove(&status(timeline, "done"))?;
-                    wake |= durable_file::replace_at_once(&ready, "", 0o600)?;
+                    wake |= durable_file::replace_unsynced(&ready, "", 0o600)?;
                 }
-                Step::Withdraw => wake |= self.withdraw(timeline)?,
-                Step::Wait => {}
+                ArchiveStep::Withdraw => wake |= self.withdraw(timeline)?,
+                ArchiveStep::Wait => {}
             }
-            left.insert(timeline, offer);
+            pending.insert(timeline, offer);
         }
         if wake {
             self.wake_archiver();
         }
-        Ok(left)
+        Ok(pending)
     }
 
     /// Takes a history file out of the archiver's queue; true if it was queued.
@@ -211,7 +211,7 @@ impl Instance {
     /// Without a signal, the archiver scans its queue once a minute.
     fn wake_archiver(&self) {
         for process in self.target().processes().unwrap_or_default() {
-            if process.is_the_servers_own() && process.title().contains(": archiver") {
+            if process.is_auxiliary() && process.title().contains(": archiver") {
                 // An archiver that has just exited is restarted and scans the queue anyway.
                 let _ = kill(Pid::from_raw(process.pid), Signal::SIGUSR1);
             }
@@ -219,20 +219,20 @@ impl Instance {
     }
 }
 
-async fn read_archiver(session: &Session) -> Result<Archiver, PgError> {
+async fn read_archiver(session: &Session) -> Result<ArchiverStats, PgError> {
     let sql = "SELECT archived_count, failed_count, last_failed_wal FROM pg_stat_archiver";
-    let rows = session.rows(DOING, sql, SQL_TIMEOUT).await?;
+    let rows = session.rows(ACTION, sql, SQL_TIMEOUT).await?;
     let column = |at: usize| rows.first()?.get(at)?.as_deref();
     let parse = || {
         let history = column(2).and_then(|name| name.strip_suffix(".history"));
-        Some(Archiver {
+        Some(ArchiverStats {
             archived: column(0)?.parse().ok()?,
             failed: column(1)?.parse().ok()?,
             last_failed: history.and_then(crate::sql::status_query::timeline_of_walfile),
         })
     };
     parse().ok_or_else(|| PgError::Sql {
-        doing: DOING,
+        action: ACTION,
         why: "unexpected content of pg_stat_archiver".to_owned(),
     })
 }
@@ -243,34 +243,34 @@ mod tests {
 
     const SIX: TimelineId = TimelineId(6);
 
-    fn reject(offer: &mut Offer, archiver: &mut Archiver, now: Instant) {
-        assert_eq!(offer.advance(SIX, false, *archiver, now), Step::Queue);
-        assert_eq!(offer.advance(SIX, true, *archiver, now), Step::Wait);
+    fn reject(offer: &mut HistoryFileState, archiver: &mut ArchiverStats, now: Instant) {
+        assert_eq!(offer.advance(SIX, false, *archiver, now), ArchiveStep::Queue);
+        assert_eq!(offer.advance(SIX, true, *archiver, now), ArchiveStep::Wait);
         archiver.failed += 1;
         archiver.last_failed = Some(SIX);
-        assert_eq!(offer.advance(SIX, true, *archiver, now), Step::Withdraw);
-        assert_eq!(offer.advance(SIX, false, *archiver, now), Step::Wait);
+        assert_eq!(offer.advance(SIX, true, *archiver, now), ArchiveStep::Withdraw);
+        assert_eq!(offer.advance(SIX, false, *archiver, now), ArchiveStep::Wait);
     }
 
     #[test]
-    fn an_archive_outage_of_any_length_is_not_mistaken_for_a_duplicate() {
-        let (mut offer, mut archiver, mut now) = (Offer::default(), Archiver::default(), Instant::now());
+    fn archive_outage_is_not_mistaken_for_a_duplicate() {
+        let (mut offer, mut archiver, mut now) = (HistoryFileState::default(), ArchiverStats::default(), Instant::now());
         for _ in 0..100 {
             reject(&mut offer, &mut archiver, now);
             now += RETRY_IDLE;
         }
         archiver.archived += 1;
-        assert_eq!(offer.advance(SIX, false, archiver, now), Step::Queue);
-        assert_eq!(offer.advance(SIX, false, archiver, now), Step::Archived);
+        assert_eq!(offer.advance(SIX, false, archiver, now), ArchiveStep::Queue);
+        assert_eq!(offer.advance(SIX, false, archiver, now), ArchiveStep::Archived);
     }
 
     #[test]
-    fn a_file_that_a_working_archive_keeps_rejecting_is_assumed_to_be_there() {
-        let (mut offer, mut archiver, now) = (Offer::default(), Archiver::default(), Instant::now());
+    fn repeatedly_rejected_file_is_assumed_archived() {
+        let (mut offer, mut archiver, now) = (HistoryFileState::default(), ArchiverStats::default(), Instant::now());
         for _ in 0..MAX_REJECTIONS {
             reject(&mut offer, &mut archiver, now);
             archiver.archived += 1;
         }
-        assert_eq!(offer.advance(SIX, false, archiver, now), Step::AssumeArchived);
+        assert_eq!(offer.advance(SIX, false, archiver, now), ArchiveStep::AssumeArchived);
     }
 }

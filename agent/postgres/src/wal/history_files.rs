@@ -4,7 +4,7 @@
 //! below the current timeline needs a file, and the highest file must describe a real timeline.
 
 use crate::{
-    Instance, PgError, ServerConf, data_directory::control_file, data_directory::data_mark,
+    Instance, PgError, ServerConf, data_directory::control_file, data_directory::data_id,
     data_directory::durable_file, wal::wal_files,
 };
 use agent_core::pg::{TimelineHistory, TimelineId};
@@ -17,7 +17,7 @@ pub(crate) fn is_placeholder(data_dir: &Path, timeline: TimelineId) -> bool {
 
 /// The archiver's status file for the history of `timeline`; `status` is `ready` or `done`.
 pub(crate) fn status_path(data_dir: &Path, timeline: TimelineId, status: &str) -> PathBuf {
-    wal_files::folder(data_dir).join(format!("archive_status/{:08X}.history.{status}", timeline.0))
+    wal_files::pg_wal_dir(data_dir).join(format!("archive_status/{:08X}.history.{status}", timeline.0))
 }
 
 /// Whether `timeline` is newer than this data directory and forked off before its position. A server that selects it
@@ -29,14 +29,14 @@ fn is_unreachable(data_dir: &Path, timeline: TimelineId) -> bool {
     ) else {
         return false;
     };
-    let own = control.file.newest_timeline();
+    let current = control.file.newest_timeline();
     let reached = control.file.checkpoint.max(control.file.min_recovery);
-    timeline > own && history.end_of(own) < Some(reached) && !data_dir.join("backup_label").exists()
+    timeline > current && history.end_of(current) < Some(reached) && !data_dir.join("backup_label").exists()
 }
 
 /// Returns the timeline that a starting server considers the latest: the last one before a missing history file.
-fn latest_by_search(data_dir: &Path, own: TimelineId) -> Option<TimelineId> {
-    let later = (own.0.saturating_add(1)..u32::MAX).map(TimelineId);
+fn latest_by_search(data_dir: &Path, current: TimelineId) -> Option<TimelineId> {
+    let later = (current.0.saturating_add(1)..u32::MAX).map(TimelineId);
     later
         .take_while(|timeline| wal_files::history_path(data_dir, *timeline).exists())
         .last()
@@ -46,11 +46,11 @@ fn latest_by_search(data_dir: &Path, own: TimelineId) -> Option<TimelineId> {
 /// starting server would choose the last one as its recovery target and never become consistent.
 ///
 /// Also renames trailing history files of unreachable timelines, which a server may have fetched from a shared archive.
-pub(crate) fn remove_trailing_placeholders(data_dir: &Path, own: TimelineId) -> Result<(), PgError> {
+pub(crate) fn remove_trailing_placeholders(data_dir: &Path, current: TimelineId) -> Result<(), PgError> {
     let is_useless = |last: &TimelineId| is_placeholder(data_dir, *last) || is_unreachable(data_dir, *last);
-    while let Some(last) = data_mark::newest_timeline(data_dir)
+    while let Some(last) = data_id::newest_timeline(data_dir)
         .filter(is_useless)
-        .or_else(|| latest_by_search(data_dir, own).filter(is_useless))
+        .or_else(|| latest_by_search(data_dir, current).filter(is_useless))
     {
         let path = wal_files::history_path(data_dir, last);
         if !is_placeholder(data_dir, last) {
@@ -78,7 +78,7 @@ impl Instance {
     /// PostgreSQL shuts down if the command dies of a signal. The outer shell reports SIGKILL as a missing file instead, so
     /// that a pledge can interrupt a slow command.
     pub(crate) fn standby_restore_command(&self, conf: &ServerConf) -> Option<String> {
-        let command = self.said(conf).remove("restore_command")?;
+        let command = self.settings(conf).remove("restore_command")?;
         let filter = match &conf.upstream {
             Some(upstream) if upstream.outside => "",
             _ => "case %f in *.history) exit 1;; esac; ",
@@ -96,7 +96,7 @@ impl Instance {
     ) -> Result<(), PgError> {
         let content = match self.config().wal_commands {
             // Released agents keep only this form out of their repositories.
-            Some(_) => TimelineHistory::OF_NOBODY,
+            Some(_) => TimelineHistory::PLACEHOLDER,
             None => TimelineHistory::PORTABLE_PLACEHOLDER,
         };
         let path = |timeline| wal_files::history_path(&self.config().data_dir, timeline);
@@ -111,9 +111,9 @@ mod tests {
     #[test]
     fn only_placeholders_above_the_last_real_timeline_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir(wal_files::folder(dir.path())).unwrap();
+        std::fs::create_dir(wal_files::pg_wal_dir(dir.path())).unwrap();
         let path = |id| wal_files::history_path(dir.path(), TimelineId(id));
-        let (old, new) = (TimelineHistory::OF_NOBODY, TimelineHistory::PORTABLE_PLACEHOLDER);
+        let (old, new) = (TimelineHistory::PLACEHOLDER, TimelineHistory::PORTABLE_PLACEHOLDER);
         for (id, content) in [
             (3, old),
             (4, new),
@@ -124,13 +124,13 @@ mod tests {
         ] {
             std::fs::write(path(id), content).unwrap();
         }
-        let left = || {
+        let remaining = || {
             remove_trailing_placeholders(dir.path(), TimelineId(2)).unwrap();
             (1..10).filter(|id| path(*id).exists()).collect::<Vec<u32>>()
         };
-        assert_eq!(left(), [3, 4, 5]);
+        assert_eq!(remaining(), [3, 4, 5]);
         // A server fetches the newest history first, and can be stopped before it has all earlier ones.
         std::fs::remove_file(path(4)).unwrap();
-        assert_eq!(left(), [5]);
+        assert_eq!(remaining(), [5]);
     }
 }

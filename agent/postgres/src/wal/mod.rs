@@ -6,5 +6,5 @@ pub(crate) mod history_files;
 pub(crate) mod wal_backlog;
 pub(crate) mod wal_cleanup;
 pub(crate) mod wal_files;
-pub(crate) mod wal_place;
+pub(crate) mod wal_location;
 mod wal_scan;

@@ -71,7 +71,7 @@ pub(crate) struct Segment {
 
 impl Segment {
     pub(crate) fn status_path(&self, data_dir: &Path, suffix: &str) -> PathBuf {
-        wal_files::folder(data_dir).join(format!("archive_status/{}{suffix}", self.name))
+        wal_files::pg_wal_dir(data_dir).join(format!("archive_status/{}{suffix}", self.name))
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn file_names(directory: &Path) -> Result<Vec<String>, PgError> {
 
 /// The segments whose status file ends in `suffix`, oldest first.
 pub(crate) fn segments(data_dir: &Path, suffix: &str, size: u64) -> Result<Vec<Segment>, PgError> {
-    let names = file_names(&wal_files::folder(data_dir).join("archive_status"))?;
+    let names = file_names(&wal_files::pg_wal_dir(data_dir).join("archive_status"))?;
     let found = names.iter().filter_map(|name| {
         let name = name.strip_suffix(suffix)?;
         let (timeline, start) = wal_files::parse_segment_name(name, size)?;
@@ -118,7 +118,7 @@ pub(crate) fn has_unprotected_backlog(data_dir: &Path) -> bool {
         name.strip_suffix(".ready")
             .is_some_and(|segment| segment.len() == 24)
     };
-    let names = file_names(&wal_files::folder(data_dir).join("archive_status"));
+    let names = file_names(&wal_files::pg_wal_dir(data_dir).join("archive_status"));
     names.is_ok_and(|names| names.iter().any(is_waiting))
         && file_settings(data_dir)
             .get("archive_mode")
@@ -141,12 +141,12 @@ impl Instance {
     /// `archive_command` fails, or `pg_wal` is inaccessible. The call can be repeated.
     pub async fn archive_backlog(&self, backlog: &Backlog) -> Result<(), PgError> {
         let waiting = self
-            .off_thread(|this| segments(this.data_dir(), ".ready", this.existing_control()?.segment_size))
+            .run_blocking(|this| segments(this.data_dir(), ".ready", this.existing_control()?.segment_size))
             .await?;
         if waiting.is_empty() {
             return Ok(());
         }
-        let settings = self.off_thread(|this| Ok(file_settings(this.data_dir()))).await?;
+        let settings = self.run_blocking(|this| Ok(file_settings(this.data_dir()))).await?;
         let setting = |name: &str| settings.get(name).map_or("", |value| value.trim());
         let always = match setting("archive_mode").to_ascii_lowercase().as_str() {
             "always" => true,
@@ -178,9 +178,9 @@ impl Instance {
         let [ready, done] = [".ready", ".done"].map(|suffix| segment.status_path(self.data_dir(), suffix));
         let required = [
             ready.clone(),
-            wal_files::folder(self.data_dir()).join(&segment.name),
+            wal_files::pg_wal_dir(self.data_dir()).join(&segment.name),
         ];
-        let due = self.off_thread(move |this| {
+        let due = self.run_blocking(move |this| {
             let has_archiver =
                 this.process().pid().is_some() && (always || !this.data_dir().join(STANDBY_SIGNAL).exists());
             Ok(!has_archiver && this.job().is_none() && required.iter().all(|path| path.exists()))
@@ -189,7 +189,7 @@ impl Instance {
             return Ok(());
         }
         self.run_archive_command(command, &segment.name).await?;
-        self.off_thread(move |_| match os_account::rename(&ready, &done) {
+        self.run_blocking(move |_| match os_account::rename(&ready, &done) {
             Err(error) if !done.exists() => Err(PgError::file("rename", &ready)(error)),
             _ => crate::data_directory::durable_file::sync_parent(&done),
         })
@@ -219,7 +219,7 @@ impl Instance {
             .stderr(Stdio::piped());
         // Changing into the data directory blocks on a stalled disk.
         let child = self
-            .off_thread(move |_| Ok(command.spawn()))
+            .run_blocking(move |_| Ok(command.spawn()))
             .await?
             .map_err(failed)?;
         let mut group = KillOnDrop(child.id());
@@ -235,7 +235,7 @@ impl Instance {
         };
         let Ok(output) = finished else {
             return Err(PgError::Deadline {
-                doing: "run archive_command",
+                action: "run archive_command",
                 after: COMMAND_TIMEOUT,
                 why: format!("the command for WAL segment \"{name}\" was killed"),
             });

@@ -1,6 +1,6 @@
 //! Removes archived WAL by the rules of a checkpoint, which a server on a full volume cannot complete.
 
-use crate::configuration::owned_settings::{RELOADS_RESTORE_COMMAND, same_value};
+use crate::configuration::owned_settings::{RESTORE_COMMAND_RELOAD_VERSION, same_value};
 use crate::wal::wal_backlog::{file_names, file_settings, segments};
 use crate::{Instance, PgError, data_directory::control_file, data_directory::durable_file, wal::wal_files};
 use agent_core::pg::{ControlFile, Lsn};
@@ -30,9 +30,9 @@ impl Instance {
     /// # Errors
     /// The data directory is inaccessible.
     pub async fn archive_serves_standbys(&self, was_primary: bool) -> Result<bool, PgError> {
-        self.off_thread(move |this| {
+        self.run_blocking(move |this| {
             if this.config().wal_commands.is_some() {
-                return Ok(this.major() >= RELOADS_RESTORE_COMMAND);
+                return Ok(this.major() >= RESTORE_COMMAND_RELOAD_VERSION);
             }
             let archives = file_settings(this.data_dir())
                 .get("archive_mode")
@@ -40,8 +40,8 @@ impl Instance {
                     mode.eq_ignore_ascii_case("always") || (was_primary && same_value("on", mode))
                 });
             let restore = match this.last_conf() {
-                Some(conf) => this.said(&conf).remove("restore_command"),
-                None => this.last_operators().parameters.remove("restore_command"),
+                Some(conf) => this.settings(&conf).remove("restore_command"),
+                None => this.last_operator_settings().parameters.remove("restore_command"),
             };
             Ok(archives && restore.is_some_and(|command| !command.trim().is_empty()))
         })
@@ -58,7 +58,7 @@ impl Instance {
         members: BTreeMap<String, ControlFile>,
         ignored: Vec<String>,
     ) -> Result<Option<Lsn>, PgError> {
-        self.off_thread(move |this| this.read_wal_horizon(&members, &ignored))
+        self.run_blocking(move |this| this.read_wal_horizon(&members, &ignored))
             .await
     }
 
@@ -99,7 +99,7 @@ impl Instance {
                 .get("summarize_wal")
                 .is_some_and(|value| !same_value("off", value))
         {
-            let names = file_names(&wal_files::folder(data_dir).join("summaries"))?;
+            let names = file_names(&wal_files::pg_wal_dir(data_dir).join("summaries"))?;
             horizon = horizon.min(names.iter().rev().find_map(|name| summary_end(name)));
         }
 
@@ -135,7 +135,7 @@ impl Instance {
         members: BTreeMap<String, ControlFile>,
         ignored: Vec<String>,
     ) -> Result<usize, PgError> {
-        self.off_thread(move |this| {
+        self.run_blocking(move |this| {
             let data_dir = this.data_dir();
             let horizon = this.read_wal_horizon(&members, &ignored)?;
             let mut removed = 0;
@@ -145,7 +145,7 @@ impl Instance {
                 }
                 // Strictly before: a reader that starts at a segment boundary may open the preceding segment.
                 if Some(segment.end) < horizon {
-                    durable_file::remove(&wal_files::folder(data_dir).join(&segment.name))?;
+                    durable_file::remove(&wal_files::pg_wal_dir(data_dir).join(&segment.name))?;
                     durable_file::remove(&segment.status_path(data_dir, ".done"))?;
                     removed += 1;
                 }

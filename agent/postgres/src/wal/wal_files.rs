@@ -12,7 +12,7 @@ const SEGMENT_HEADER: u64 = 40;
 /// Records begin at multiples of this many bytes.
 const ALIGNMENT: u64 = 8;
 
-pub fn folder(data_dir: &Path) -> PathBuf {
+pub fn pg_wal_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("pg_wal")
 }
 
@@ -45,7 +45,7 @@ pub fn parse_segment_name(name: &str, segment_size: u64) -> Option<(TimelineId, 
 }
 
 pub fn history_path(data_dir: &Path, timeline: TimelineId) -> PathBuf {
-    folder(data_dir).join(format!("{:08X}.history", timeline.0))
+    pg_wal_dir(data_dir).join(format!("{:08X}.history", timeline.0))
 }
 
 /// Reads the history of `timeline` from this data directory. The first timeline has no file and no ancestors.
@@ -68,7 +68,7 @@ pub fn history(data_dir: &Path, timeline: TimelineId) -> Result<TimelineHistory,
 pub fn newest_timeline_at(data_dir: &Path, end: Lsn, segment_size: u64) -> Option<TimelineId> {
     let last = Lsn(end.0.checked_sub(1)?);
     let start = Lsn(last.0 - last.0 % segment_size);
-    let entries = std::fs::read_dir(folder(data_dir)).ok()?.flatten();
+    let entries = std::fs::read_dir(pg_wal_dir(data_dir)).ok()?.flatten();
     let segments = entries.filter_map(|entry| parse_segment_name(entry.file_name().to_str()?, segment_size));
     segments
         .filter(|(_, first)| *first == start)
@@ -80,7 +80,7 @@ pub fn newest_timeline_at(data_dir: &Path, end: Lsn, segment_size: u64) -> Optio
 ///
 /// A standby that follows a timeline may not have reached its start yet. Its WAL then still ends on an ancestor.
 /// Reporting the newer timeline would let a standby with less WAL win the choice of a new primary.
-pub fn owner_of(history: &TimelineHistory, end: Lsn) -> TimelineId {
+pub fn timeline_of_end(history: &TimelineHistory, end: Lsn) -> TimelineId {
     let ancestor = history.switches.iter().find(|switch| end <= switch.end);
     ancestor.map_or(history.timeline, |switch| switch.timeline)
 }
@@ -89,7 +89,7 @@ pub fn owner_of(history: &TimelineHistory, end: Lsn) -> TimelineId {
 pub fn end_of_checkpoint(data_dir: &Path, control: &ControlData) -> Result<Position, PgError> {
     let timeline = control.file.timeline;
     let start = control.file.checkpoint;
-    let path = folder(data_dir).join(segment_name(timeline, start, control.segment_size));
+    let path = pg_wal_dir(data_dir).join(segment_name(timeline, start, control.segment_size));
     let mut length = [0u8; 4];
     let file = os_account::open(&path).map_err(PgError::file("open", &path))?;
     file.read_exact_at(&mut length, start.0 % control.segment_size)
@@ -124,7 +124,7 @@ pub fn is_partial_record(
     let end_by_length = |from: Lsn, length_at: u64| {
         let name = segment_name(end.timeline, Lsn(length_at), segment_size);
         let mut length = [0; 4];
-        let file = os_account::open(folder(data_dir).join(name)).ok()?;
+        let file = os_account::open(pg_wal_dir(data_dir).join(name)).ok()?;
         file.read_exact_at(&mut length, length_at % segment_size).ok()?;
         Some(record_end(
             from,
@@ -146,14 +146,14 @@ pub fn is_partial_record(
 /// Returns the end of a record of `length` bytes that starts at `start`, including the page headers that it spans.
 fn record_end(start: Lsn, length: u64, segment_size: u64, page_size: u64) -> Lsn {
     let mut at = start.0;
-    let mut left = length.next_multiple_of(ALIGNMENT);
+    let mut remaining = length.next_multiple_of(ALIGNMENT);
     loop {
         let page_end = at - at % page_size + page_size;
-        let room = page_end - at;
-        if left <= room {
-            return Lsn(at + left);
+        let space_in_page = page_end - at;
+        if remaining <= space_in_page {
+            return Lsn(at + remaining);
         }
-        left -= room;
+        remaining -= space_in_page;
         at = page_end
             + if page_end.is_multiple_of(segment_size) {
                 SEGMENT_HEADER
@@ -190,9 +190,9 @@ mod tests {
     #[test]
     fn a_partial_record_is_distinguished_from_a_damaged_length() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir(folder(dir.path())).unwrap();
+        std::fs::create_dir(pg_wal_dir(dir.path())).unwrap();
         let (timeline, start) = (TimelineId(5), 8192 - 80);
-        let file = File::create(folder(dir.path()).join(segment_name(timeline, Lsn(0), MIB_16))).unwrap();
+        let file = File::create(pg_wal_dir(dir.path()).join(segment_name(timeline, Lsn(0), MIB_16))).unwrap();
         let partial = |length: u32, remaining: u32, end: u64| {
             file.write_all_at(&length.to_ne_bytes(), start).unwrap();
             file.write_all_at(&remaining.to_ne_bytes(), 8192 + 16).unwrap();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_that_has_not_reached_the_switch_belongs_to_the_ancestor() {
+    fn wal_before_the_switch_belongs_to_the_ancestor() {
         let switch = |timeline, end| TimelineSwitch {
             timeline: TimelineId(timeline),
             end: Lsn(end),
@@ -253,28 +253,28 @@ mod tests {
             timeline: TimelineId(5),
             switches: vec![switch(1, 100), switch(2, 200)],
         };
-        assert_eq!(owner_of(&history, Lsn(99)), TimelineId(1));
+        assert_eq!(timeline_of_end(&history, Lsn(99)), TimelineId(1));
         assert_eq!(
-            owner_of(&history, Lsn(100)),
+            timeline_of_end(&history, Lsn(100)),
             TimelineId(1),
             "the next timeline has no WAL yet"
         );
-        assert_eq!(owner_of(&history, Lsn(101)), TimelineId(2));
-        assert_eq!(owner_of(&history, Lsn(201)), TimelineId(5));
+        assert_eq!(timeline_of_end(&history, Lsn(101)), TimelineId(2));
+        assert_eq!(timeline_of_end(&history, Lsn(201)), TimelineId(5));
     }
 
     #[test]
-    fn what_was_written_after_a_restore_to_before_a_failover_is_on_the_new_timeline() {
+    fn wal_after_restoring_past_a_failover_is_on_new_timeline() {
         // The restore followed timeline 2, but its target was before the start of that timeline.
-        let written = "1\t0/200\tno recovery target specified\n2\t0/100\tbefore 2026-11-21 14:02:59+00\n";
-        let history = TimelineHistory::parse(TimelineId(3), written).expect("a history");
+        let content = "1\t0/200\tno recovery target specified\n2\t0/100\tbefore 2026-11-21 14:02:59+00\n";
+        let history = TimelineHistory::parse(TimelineId(3), content).expect("a history");
         for (end, timeline) in [(0x100, 1), (0x101, 3), (0x200, 3), (0x201, 3)] {
-            assert_eq!(owner_of(&history, Lsn(end)), TimelineId(timeline), "{end:x}");
+            assert_eq!(timeline_of_end(&history, Lsn(end)), TimelineId(timeline), "{end:x}");
         }
     }
 
     #[test]
-    fn a_name_of_a_segment_that_no_log_has_is_no_segments_name() {
+    fn rejects_out_of_range_segment_numbers() {
         // The last eight digits count the segments within 4 GiB, of which there are 256 with 16 MiB each.
         assert_eq!(parse_segment_name("00000001FFFFFFFFFFFFFFFF", MIB_16), None);
         assert_eq!(parse_segment_name("000000010000000000000100", MIB_16), None);
@@ -290,7 +290,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_segments_name_is_read_as_it_was_made(
+        fn segment_names_round_trip(
             timeline in any::<u32>().prop_map(TimelineId),
             lsn in any::<u64>(),
             size in segment_size(),
@@ -300,7 +300,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_lies_in_pg_wal_is_a_segment_by_its_right_name_or_none(
+        fn parses_only_canonical_segment_names(
             name in prop_oneof![
                 mangled::any_text(0..30),
                 "[0-9A-Fa-f]{24}",
@@ -314,7 +314,7 @@ mod tests {
         }
 
         #[test]
-        fn a_record_of_any_length_ends_behind_its_beginning(
+        fn record_end_is_within_bounds(
             start in 0..u64::MAX / 2,
             length in 0..=1_u32 << 22,
             size in segment_size(),

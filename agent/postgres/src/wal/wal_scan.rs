@@ -24,7 +24,7 @@ impl Instance {
     /// # Errors
     /// If a file cannot be read, or the WAL ends before the data directory is consistent.
     pub async fn scan_wal(&self) -> Result<WalEnd, PgError> {
-        self.off_thread(|this| {
+        self.run_blocking(|this| {
             loop {
                 let control = this.existing_control()?;
                 let end = scan(&this.config().data_dir, &control);
@@ -57,7 +57,7 @@ fn scan(data_dir: &Path, control: &ControlData) -> Result<WalEnd, PgError> {
     let needed = control.file.checkpoint.max(control.file.min_recovery);
     best.filter(|end| end.lsn >= needed)
         .ok_or_else(|| PgError::Unusable {
-            path: wal_files::folder(data_dir),
+            path: wal_files::pg_wal_dir(data_dir),
             why: format!("WAL is missing or damaged before {needed}, which the control file requires"),
         })
 }
@@ -69,7 +69,7 @@ fn histories(data_dir: &Path, control: &ControlData) -> Result<Vec<TimelineHisto
         true => wal_files::history(data_dir, own)?,
         false => TimelineHistory::new(own, Vec::new()),
     }];
-    let directory = wal_files::folder(data_dir);
+    let directory = wal_files::pg_wal_dir(data_dir);
     for entry in std::fs::read_dir(&directory).map_err(PgError::file("read", &directory))? {
         let name = entry.map_err(PgError::file("read", &directory))?.file_name();
         let id = name.to_str().and_then(|name| name.strip_suffix(".history"));
@@ -129,7 +129,7 @@ impl Reader<'_> {
             }
         }
         Ok(last.map(|(_, end, crc)| {
-            let timeline = wal_files::owner_of(self.history, Lsn(end));
+            let timeline = wal_files::timeline_of_end(self.history, Lsn(end));
             let ancestors = self.history.switches.iter().filter(|it| it.timeline < timeline);
             WalEnd {
                 history: TimelineHistory::new(timeline, ancestors.copied().collect()),
@@ -141,7 +141,7 @@ impl Reader<'_> {
 
     fn record(&mut self, mut at: u64) -> Result<Record, PgError> {
         let (page_size, segment_size) = (self.control.page_size, self.control.segment_size);
-        let timeline = wal_files::owner_of(self.history, Lsn(at + 1));
+        let timeline = wal_files::timeline_of_end(self.history, Lsn(at + 1));
         let mut header = Vec::with_capacity(RECORD_HEADER);
         let (mut start, mut left, mut crc) = (None, 0, 0);
         while start.is_none() || left > 0 {
@@ -203,7 +203,7 @@ impl Reader<'_> {
         let newest_first = std::iter::once(history.timeline).chain(ancestors);
         for candidate in newest_first.take_while(|it| *it >= timeline) {
             let name = wal_files::segment_name(candidate, Lsn(address), segment_size);
-            let path = wal_files::folder(self.data_dir).join(name);
+            let path = wal_files::pg_wal_dir(self.data_dir).join(name);
             let file = match self.segment.take_if(|(open, _)| *open == path) {
                 Some((_, file)) => file,
                 None => match os_account::open(&path) {
@@ -280,13 +280,13 @@ mod tests {
         }
 
         fn write(&self, dir: &Path, timeline: u32) {
-            std::fs::create_dir_all(wal_files::folder(dir)).unwrap();
+            std::fs::create_dir_all(wal_files::pg_wal_dir(dir)).unwrap();
             for (number, bytes) in self.bytes.chunks(SEGMENT).enumerate() {
                 let lsn = Lsn((number * SEGMENT) as u64);
                 let name = wal_files::segment_name(TimelineId(timeline), lsn, SEGMENT as u64);
                 let mut bytes = bytes.to_vec();
                 bytes.resize(SEGMENT, 0);
-                std::fs::write(wal_files::folder(dir).join(name), bytes).unwrap();
+                std::fs::write(wal_files::pg_wal_dir(dir).join(name), bytes).unwrap();
             }
         }
     }
@@ -359,7 +359,7 @@ mod tests {
         let tail = old.append(0, 5_000);
         old.write(dir.path(), 1);
         let history = |id| wal_files::history_path(dir.path(), TimelineId(id));
-        std::fs::write(history(4), TimelineHistory::OF_NOBODY).unwrap();
+        std::fs::write(history(4), TimelineHistory::PLACEHOLDER).unwrap();
         std::fs::write(history(5), format!("1\t{}\tpromoted\n", Lsn(fork))).unwrap();
         assert_eq!(end_in(dir.path(), 0), Some((1, tail)));
         let end = new.append(0, 60);

@@ -9,11 +9,11 @@ pub(crate) fn check_part(
     mut visit: impl FnMut(&str, u32, &[u8]),
 ) -> Result<(), String> {
     for run in runs {
-        let Some(range) = run.in_part() else { continue };
+        let Some(range) = run.part_range() else { continue };
         let blocks = content.get(range.start as usize..range.end as usize);
         let blocks = blocks.ok_or("block index points beyond its part")?;
         run.check(blocks)?;
-        visit(&run.path, run.first, blocks);
+        visit(&run.path, run.first_block, blocks);
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! The directories, links and files of a backup, as a restore creates them. One JSON object per line.
 
-use crate::catalogue::Catalogue;
+use crate::backup_metadata::BackupMetadata;
 use crate::error::Error;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
@@ -37,8 +37,8 @@ impl Item {
     }
 }
 
-pub(super) async fn read(repository: &Repository, backup: &Catalogue) -> Result<Vec<Item>, Error> {
-    let key = Line::new(&backup.cluster, backup.system_id).files(&backup.id);
+pub(super) async fn read(repository: &Repository, backup: &BackupMetadata) -> Result<Vec<Item>, Error> {
+    let key = IncarnationKey::new(&backup.cluster, backup.system_id).files(&backup.id);
     let (header, content) = repository.read(&key).await?;
     if backup
         .blocks
@@ -50,7 +50,7 @@ pub(super) async fn read(repository: &Repository, backup: &Catalogue) -> Result<
     let items = serde_json::Deserializer::from_slice(&content).into_iter::<Item>();
     let items = items.map(|item| {
         let item = item.map_err(|error| error.to_string())?;
-        crate::tar::safe(&item.path).map(|_| item)
+        crate::tar::sanitize_path(&item.path).map(|_| item)
     });
     let items: Result<Vec<Item>, String> = items.collect();
     items.map_err(|why| repository.damaged(&key, format!("invalid file list: {why}")))

@@ -1,9 +1,9 @@
 //! The index of one part: which blocks it stores, and their hashes. `docs/repository.md` specifies the encoding.
 
 use super::BLOCK;
-use crate::catalogue::Part;
+use crate::backup_metadata::Part;
 use crate::error::Error;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
 use futures::{Stream, StreamExt, stream};
 use std::ops::Range;
@@ -68,7 +68,7 @@ pub(crate) struct Run {
     pub path: String,
     /// The file's size when it was read.
     pub file_bytes: u64,
-    pub first: u32,
+    pub first_block: u32,
     /// Position in the part. `None` for zeros.
     pub offset: Option<u32>,
     pub digests: Vec<Digest>,
@@ -76,41 +76,41 @@ pub(crate) struct Run {
 
 impl Run {
     pub(super) fn blocks(&self) -> Range<u64> {
-        u64::from(self.first)..u64::from(self.first) + self.digests.len() as u64
+        u64::from(self.first_block)..u64::from(self.first_block) + self.digests.len() as u64
     }
 
-    pub(super) fn in_file(&self) -> Range<u64> {
+    pub(super) fn file_range(&self) -> Range<u64> {
         self.blocks().start * BLOCK..(self.blocks().end * BLOCK).min(self.file_bytes)
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        self.in_file().end - self.in_file().start
+        self.file_range().end - self.file_range().start
     }
 
-    pub(super) fn in_part(&self) -> Option<Range<u64>> {
+    pub(super) fn part_range(&self) -> Option<Range<u64>> {
         self.offset
             .map(u64::from)
             .map(|start| start..start + self.bytes())
     }
 
-    /// Splits off the blocks for which `keep` is true, into runs of at most `longest` blocks.
-    pub(super) fn select(&self, longest: usize, mut keep: impl FnMut(u64) -> bool) -> Vec<Run> {
+    /// Splits off the blocks for which `keep` is true, into runs of at most `max_blocks` blocks.
+    pub(super) fn select(&self, max_blocks: usize, mut keep: impl FnMut(u64) -> bool) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
-        for (block, digest) in (self.first..).zip(&self.digests) {
+        for (block, digest) in (self.first_block..).zip(&self.digests) {
             if !keep(block.into()) {
                 continue;
             }
             match runs.last_mut() {
-                Some(run) if run.blocks().end == u64::from(block) && run.digests.len() < longest => {
+                Some(run) if run.blocks().end == u64::from(block) && run.digests.len() < max_blocks => {
                     run.digests.push(*digest);
                 }
                 _ => runs.push(Run {
                     path: self.path.clone(),
                     file_bytes: self.file_bytes,
-                    first: block,
+                    first_block: block,
                     offset: self
                         .offset
-                        .map(|offset| offset + (block - self.first) * BLOCK as u32),
+                        .map(|offset| offset + (block - self.first_block) * BLOCK as u32),
                     digests: vec![*digest],
                 }),
             }
@@ -139,7 +139,7 @@ pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
         index.extend((run.path.len() as u16).to_le_bytes());
         index.extend(run.path.as_bytes());
         index.extend(run.file_bytes.to_le_bytes());
-        for word in [run.first, run.offset.unwrap_or(ZEROS), run.digests.len() as u32] {
+        for word in [run.first_block, run.offset.unwrap_or(ZEROS), run.digests.len() as u32] {
             index.extend(word.to_le_bytes());
         }
         for digest in &run.digests {
@@ -158,16 +158,16 @@ pub(super) fn decode(mut index: &[u8], part_bytes: u64) -> Option<Vec<Run>> {
         let path = std::str::from_utf8(input.split_off(..usize::from(length))?).ok()?;
         let file_bytes = u64::from_le_bytes(take(input)?);
         let mut word = || take(input).map(u32::from_le_bytes);
-        let (first, offset, count) = (word()?, word()?, word()?);
+        let (first_block, offset, count) = (word()?, word()?, word()?);
         let run = Run {
             path: path.to_owned(),
             file_bytes,
-            first,
+            first_block,
             offset: (offset != ZEROS).then_some(offset),
             digests: (0..count).map(|_| Digest::decode(input)).collect::<Option<_>>()?,
         };
-        let is_in_file = count > 0 && u64::from(first.checked_add(count)?) <= file_bytes.div_ceil(BLOCK);
-        if !is_in_file || run.in_part().is_some_and(|range| range.end > part_bytes) {
+        let is_in_file = count > 0 && u64::from(first_block.checked_add(count)?) <= file_bytes.div_ceil(BLOCK);
+        if !is_in_file || run.part_range().is_some_and(|range| range.end > part_bytes) {
             return None;
         }
         runs.push(run);
@@ -182,12 +182,12 @@ fn take<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
 /// Reads the index of part `number` of backup `id`.
 pub(crate) async fn read(
     repository: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
     id: &str,
     number: usize,
     part: &Part,
 ) -> Result<Vec<Run>, Error> {
-    let key = line.index(id, number);
+    let key = incarnation.index(id, number);
     let (header, content) = repository.read(&key).await?;
     if Some(&header.hash) != part.index.as_ref() {
         return Err(repository.damaged(&key, "block index does not match the backup metadata"));
@@ -198,13 +198,13 @@ pub(crate) async fn read(
 /// Reads the indexes of the parts with these `numbers`, in that order.
 pub(super) fn read_all<'a>(
     repository: &'a Repository,
-    line: &'a Line,
+    incarnation: &'a IncarnationKey,
     id: &'a str,
     parts: &'a [Part],
     mut numbers: Vec<usize>,
 ) -> impl Stream<Item = Result<(usize, Vec<Run>), Error>> + Send + 'a {
     numbers.retain(|number| parts[*number].exists());
     stream::iter(numbers)
-        .map(move |number| async move { Ok((number, read(repository, line, id, number, &parts[number]).await?)) })
+        .map(move |number| async move { Ok((number, read(repository, incarnation, id, number, &parts[number]).await?)) })
         .buffered(CONCURRENCY)
 }

@@ -5,10 +5,10 @@
 use super::BLOCK;
 use super::file_list::{self, ItemKind};
 use super::index::{self, Digest, Run};
-use super::resume::Interrupted;
-use crate::catalogue::Catalogue;
+use super::resume::InterruptedBackup;
+use crate::backup_metadata::BackupMetadata;
 use crate::error::Error;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
 use futures::TryStreamExt;
 use std::collections::HashMap;
@@ -17,7 +17,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-const DIGEST: u64 = Digest::BYTES as u64;
+const DIGEST_BYTES: u64 = Digest::BYTES as u64;
 
 #[derive(Debug)]
 pub(crate) struct BlockMap {
@@ -29,7 +29,7 @@ pub(crate) struct BlockMap {
 
 #[derive(Debug, Clone, Copy)]
 struct Slot {
-    at: u64,
+    offset: u64,
     blocks: u64,
 }
 
@@ -38,10 +38,10 @@ impl BlockMap {
     /// backups that `trusts_lsns` accepts.
     pub(crate) async fn load(
         repository: &Repository,
-        line: &Line,
-        chain: &[Catalogue],
-        interrupted: Option<&Interrupted>,
-        trusts_lsns: impl Fn(&Catalogue) -> bool,
+        incarnation: &IncarnationKey,
+        chain: &[BackupMetadata],
+        interrupted: Option<&InterruptedBackup>,
+        trusts_lsns: impl Fn(&BackupMetadata) -> bool,
         directory: &Path,
     ) -> Result<BlockMap, Error> {
         let failed = |error| Error::file("write a temporary file in", directory)(error);
@@ -51,7 +51,7 @@ impl BlockMap {
             end: 0,
         };
         if let Some(parent) = chain.last() {
-            for (path, blocks) in BlockMap::lengths(repository, parent).await? {
+            for (path, blocks) in BlockMap::block_counts(repository, parent).await? {
                 map.allocate(path, blocks);
             }
             map.table.set_len(map.end).map_err(failed)?;
@@ -60,15 +60,15 @@ impl BlockMap {
             // A page that was modified during a backup can be torn in that backup.
             let stable_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
             let all = (0..backup.parts.len()).collect();
-            let mut indexes = index::read_all(repository, line, &backup.id, &backup.parts, all);
+            let mut indexes = index::read_all(repository, incarnation, &backup.id, &backup.parts, all);
             while let Some((_, runs)) = indexes.try_next().await? {
                 for run in runs {
                     map.insert(&run, stable_below).map_err(failed)?;
                 }
             }
         }
-        if let Some(Interrupted { id, parts, .. }) = interrupted {
-            let mut indexes = index::read_all(repository, line, id, parts, (0..parts.len()).collect());
+        if let Some(InterruptedBackup { id, parts, .. }) = interrupted {
+            let mut indexes = index::read_all(repository, incarnation, id, parts, (0..parts.len()).collect());
             while let Some((_, runs)) = indexes.try_next().await? {
                 for run in runs {
                     map.grow(&run)
@@ -81,7 +81,7 @@ impl BlockMap {
     }
 
     /// Returns the number of blocks in each file of `backup`.
-    async fn lengths(repository: &Repository, backup: &Catalogue) -> Result<HashMap<Box<str>, u64>, Error> {
+    async fn block_counts(repository: &Repository, backup: &BackupMetadata) -> Result<HashMap<Box<str>, u64>, Error> {
         let items = file_list::read(repository, backup).await?.into_iter();
         let files = items.filter_map(|item| match item.kind {
             ItemKind::File { bytes, .. } => Some((item.path.into(), bytes.div_ceil(BLOCK))),
@@ -100,16 +100,16 @@ impl BlockMap {
         let Some(slot) = self.slots.get(path) else {
             return Ok(Vec::new());
         };
-        let mut encoded = vec![0; usize::try_from(slot.blocks * DIGEST).map_err(io::Error::other)?];
-        self.table.read_exact_at(&mut encoded, slot.at)?;
+        let mut encoded = vec![0; usize::try_from(slot.blocks * DIGEST_BYTES).map_err(io::Error::other)?];
+        self.table.read_exact_at(&mut encoded, slot.offset)?;
         Ok(encoded)
     }
 
     fn allocate(&mut self, path: Box<str>, blocks: u64) -> u64 {
-        let at = self.end;
-        self.slots.insert(path, Slot { at, blocks });
-        self.end += blocks * DIGEST;
-        at
+        let offset = self.end;
+        self.slots.insert(path, Slot { offset, blocks });
+        self.end += blocks * DIGEST_BYTES;
+        offset
     }
 
     fn grow(&mut self, run: &Run) -> io::Result<()> {
@@ -121,10 +121,10 @@ impl BlockMap {
         {
             return Ok(());
         }
-        let known = self.encoded(&run.path)?;
-        let at = self.allocate(run.path.as_str().into(), blocks);
+        let existing = self.encoded(&run.path)?;
+        let offset = self.allocate(run.path.as_str().into(), blocks);
         self.table.set_len(self.end)?;
-        self.table.write_all_at(&known, at)
+        self.table.write_all_at(&existing, offset)
     }
 
     fn insert(&self, run: &Run, stable_below: u64) -> io::Result<()> {
@@ -141,7 +141,7 @@ impl BlockMap {
             Digest { version, ..*digest }.encode(&mut encoded);
         }
         self.table
-            .write_all_at(&encoded, slot.at + run.blocks().start * DIGEST)
+            .write_all_at(&encoded, slot.offset + run.blocks().start * DIGEST_BYTES)
     }
 }
 

@@ -19,8 +19,8 @@ pub(crate) use index::read as read_index;
 pub(crate) use map::BlockMap;
 pub use restore::Seed;
 pub(crate) use restore::restore;
-pub use resume::{Interrupted, interrupted};
-pub(crate) use splitter::{Cut, Mode, Splitter};
+pub use resume::{InterruptedBackup, find_interrupted};
+pub(crate) use splitter::{FinishedPart, Mode, Splitter};
 
 /// Size of a block. Only the last block of a file can be shorter.
 pub(crate) const BLOCK: u64 = 8192;

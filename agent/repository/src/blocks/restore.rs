@@ -4,15 +4,15 @@
 use super::file_list::{self, Item, ItemKind};
 use super::index::{self, Run};
 use super::{BLOCK, MANIFEST};
-use crate::catalogue::{Catalogue, manifest_of};
+use crate::backup_metadata::{BackupMetadata, manifest_of};
 use crate::error::Error;
-use crate::increment;
-use crate::layout::Line;
-use crate::over::{CONTROL_FILE, NEXT_CONTROL_FILE};
+use crate::incremental;
+use crate::layout::IncarnationKey;
+use crate::delta_restore::{CONTROL_FILE, NEXT_CONTROL_FILE};
 use crate::part_reader::{self, PartReader};
 use crate::repository::Repository;
 use crate::tablespaces;
-use crate::unpack::{Destination, Unpacked};
+use crate::restore::{Destination, RestoreStats};
 use futures::{StreamExt, TryStreamExt};
 use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
 use std::collections::{BTreeSet, HashMap};
@@ -25,7 +25,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use tokio::sync::Semaphore;
 
 /// The number of blocks that are decompressed, checked and written together, while they are in the CPU cache.
-const WINDOW: usize = 64;
+const WINDOW_BLOCKS: usize = 64;
 /// Bounds on the number of parts fetched concurrently. Within them, a restore fetches as many as fit into `FETCH_BYTES`
 /// at the backup's compression ratio.
 const STREAMS: Range<u64> = 4..12;
@@ -42,11 +42,11 @@ pub struct Seed {
 
 impl Seed {
     fn path_of(&self, path: &str) -> PathBuf {
-        match tablespaces::inside(path).and_then(|(oid, rest)| Some((oid, rest.split_once('/')?))) {
+        match tablespaces::split_path(path).and_then(|(oid, rest)| Some((oid, rest.split_once('/')?))) {
             Some((oid, (version, rest))) => {
-                let (folder, suffix) = (tablespaces::FOLDER, &self.suffix);
+                let (dir, suffix) = (tablespaces::PG_TBLSPC, &self.suffix);
                 self.data_dir
-                    .join(format!("{folder}/{oid}/{version}{suffix}/{rest}"))
+                    .join(format!("{dir}/{oid}/{version}{suffix}/{rest}"))
             }
             None => self.data_dir.join(path),
         }
@@ -56,21 +56,21 @@ impl Seed {
 /// Restores all files, but leaves the control file under its temporary name. The tablespace links must already exist.
 pub(crate) async fn restore(
     repository: &Repository,
-    chain: &[Catalogue],
+    chain: &[BackupMetadata],
     destination: &Destination<'_>,
     progress: &mut impl FnMut(u64),
-) -> Result<Unpacked, Error> {
+) -> Result<RestoreStats, Error> {
     let Some(last) = chain.last() else {
-        return Ok(Unpacked::default());
+        return Ok(RestoreStats::default());
     };
-    let line = &Line::new(&last.cluster, last.system_id);
+    let incarnation = &IncarnationKey::new(&last.cluster, last.system_id);
     let items = file_list::read(repository, last).await?;
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let disk = Arc::new(Disk {
-        into: destination.into.to_owned(),
-        compares: destination.delta,
+    let disk = Arc::new(RestoreDisk {
+        target_dir: destination.data_dir.to_owned(),
+        is_delta: destination.delta,
         seed: destination.seed.clone(),
-        files: files_of(&items),
+        files: target_files(&items),
         threads: Semaphore::new(threads.clamp(2, MAX_THREADS)),
         is_canceled: RwLock::new(false),
     });
@@ -79,13 +79,13 @@ pub(crate) async fn restore(
         .iter()
         .filter(|item| matches!(item.kind, ItemKind::File { combined: true, .. }));
     let combined: BTreeSet<String> = combined.map(|item| item.path.clone()).collect();
-    disk.run(move |disk| disk.lay_out(&items)).await?;
+    disk.run(move |disk| disk.create_layout(&items)).await?;
 
-    let mut done = Unpacked {
+    let mut done = RestoreStats {
         files: disk.files.len() as u64 + 1,
-        ..Unpacked::default()
+        ..RestoreStats::default()
     };
-    let mut claims = Claims::of(&disk.files);
+    let mut claims = ClaimedBlocks::of(&disk.files);
     for backup in chain.iter().rev() {
         let mut numbers: Vec<usize> = (0..backup.parts.len()).collect();
         if backup.is_packed() {
@@ -95,34 +95,34 @@ pub(crate) async fn restore(
         let per_part = backup.stored_bytes / backup.parts.len().max(1) as u64;
         let streams = (FETCH_BYTES / per_part.max(1)).clamp(STREAMS.start, STREAMS.end);
         let disk = &disk;
-        let mut parts = index::read_all(repository, line, &backup.id, &backup.parts, numbers)
+        let mut parts = index::read_all(repository, incarnation, &backup.id, &backup.parts, numbers)
             .map_ok(|(number, runs)| {
-                let runs = claims.take(&disk.files, &runs);
-                restore_part(repository, line, backup, number, runs, disk)
+                let runs = claims.claim(&disk.files, &runs);
+                restore_part(repository, incarnation, backup, number, runs, disk)
             })
             .try_buffer_unordered(streams as usize)
             .boxed();
         while let Some((bytes, kept)) = parts.try_next().await? {
-            (done.bytes, done.kept) = (done.bytes + bytes, done.kept + kept);
+            (done.bytes, done.kept_bytes) = (done.bytes + bytes, done.kept_bytes + kept);
             progress(bytes);
         }
     }
     if let Some((path, block)) = claims.first_unclaimed(&disk.files) {
         let why = format!("no backup of the chain has block {block} of \"{path}\"");
-        return Err(repository.damaged(&line.files(&last.id), why));
+        return Err(repository.damaged(&incarnation.files(&last.id), why));
     }
 
     let manifest = manifest_of(repository, last).await?;
     done.bytes += manifest.len() as u64;
-    let is_server_increment = last.parent.is_some() && !last.is_packed();
-    let parent = chain.iter().rev().nth(1).filter(|_| is_server_increment).cloned();
+    let is_server_incremental = last.parent.is_some() && !last.is_packed();
+    let parent = chain.iter().rev().nth(1).filter(|_| is_server_incremental).cloned();
     disk.run(move |disk| {
-        os_account::write(disk.into.join(MANIFEST), manifest)?;
+        os_account::write(disk.target_dir.join(MANIFEST), manifest)?;
         if let Some(parent) = &parent {
-            increment::is_of(&disk.into, parent).map_err(io::Error::other)?;
+            incremental::check_parent(&disk.target_dir, parent).map_err(io::Error::other)?;
         }
         if parent.is_some() || !combined.is_empty() {
-            increment::make_whole(&disk.into, &combined).map_err(io::Error::other)?;
+            incremental::convert_to_full(&disk.target_dir, &combined).map_err(io::Error::other)?;
         }
         Ok(())
     })
@@ -133,21 +133,21 @@ pub(crate) async fn restore(
 /// Returns the bytes of `runs`, and how many of them were available locally.
 async fn restore_part(
     repository: &Repository,
-    line: &Line,
-    backup: &Catalogue,
+    incarnation: &IncarnationKey,
+    backup: &BackupMetadata,
     number: usize,
     mut runs: Vec<Run>,
-    disk: &Arc<Disk>,
+    disk: &Arc<RestoreDisk>,
 ) -> Result<(u64, u64), Error> {
     let bytes = |runs: &[Run]| runs.iter().map(Run::bytes).sum::<u64>();
-    let all = bytes(&runs);
-    if all > 0 && (disk.compares || disk.seed.is_some()) {
-        runs = disk.run(move |disk| disk.reuse(&runs)).await?;
+    let total = bytes(&runs);
+    if total > 0 && (disk.is_delta || disk.seed.is_some()) {
+        runs = disk.run(move |disk| disk.reuse_local_blocks(&runs)).await?;
     }
     let missing = bytes(&runs);
     if missing > 0 {
-        let key = line.part(&backup.id, number);
-        let ranges: Vec<Range<u64>> = runs.iter().filter_map(Run::in_part).collect();
+        let key = incarnation.part(&backup.id, number);
+        let ranges: Vec<Range<u64>> = runs.iter().filter_map(Run::part_range).collect();
         let fetched = part_reader::fetch(repository, &key, &backup.parts[number], &ranges).await?;
         let written = disk.run(move |disk| match fetched.open() {
             Ok(mut reader) => disk.write(&runs, &mut reader),
@@ -157,20 +157,20 @@ async fn restore_part(
             .await?
             .map_err(|damage| repository.damaged(&key, damage))?;
     }
-    Ok((all, all - missing))
+    Ok((total, total - missing))
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Target {
+struct TargetFile {
     bytes: u64,
     mode: u32,
-    /// Position of the file's first block in [`Claims`].
+    /// Position of the file's first block in [`ClaimedBlocks`].
     first_bit: u64,
 }
 
-type Files = HashMap<Box<str>, Target>;
+type Files = HashMap<Box<str>, TargetFile>;
 
-fn files_of(items: &[Item]) -> Files {
+fn target_files(items: &[Item]) -> Files {
     let mut next_bit = 0;
     let files = items.iter().filter_map(|item| {
         let ItemKind::File { bytes, mode, .. } = item.kind else {
@@ -181,7 +181,7 @@ fn files_of(items: &[Item]) -> Files {
         let mode = mode & 0o700;
         Some((
             item.path.as_str().into(),
-            Target {
+            TargetFile {
                 bytes,
                 mode,
                 first_bit,
@@ -192,14 +192,14 @@ fn files_of(items: &[Item]) -> Files {
 }
 
 /// One bit per block, set once the record to restore it from is known.
-struct Claims(Vec<u64>);
+struct ClaimedBlocks(Vec<u64>);
 
-impl Claims {
-    fn of(files: &Files) -> Claims {
+impl ClaimedBlocks {
+    fn of(files: &Files) -> ClaimedBlocks {
         let ends = files
             .values()
             .map(|file| file.first_bit + file.bytes.div_ceil(BLOCK));
-        Claims(vec![0; ends.max().unwrap_or(0).div_ceil(64) as usize])
+        ClaimedBlocks(vec![0; ends.max().unwrap_or(0).div_ceil(64) as usize])
     }
 
     fn is_set(&self, bit: u64) -> bool {
@@ -207,13 +207,13 @@ impl Claims {
     }
 
     /// Claims and returns the blocks of `runs` that are within the restored files and that no newer record has claimed.
-    fn take(&mut self, files: &Files, runs: &[Run]) -> Vec<Run> {
+    fn claim(&mut self, files: &Files, runs: &[Run]) -> Vec<Run> {
         let mut taken = Vec::new();
         for run in runs {
             let Some(file) = files.get(&*run.path) else {
                 continue;
             };
-            taken.extend(run.select(WINDOW, |block| {
+            taken.extend(run.select(WINDOW_BLOCKS, |block| {
                 let bit = file.first_bit + block;
                 let is_free = block * BLOCK < file.bytes && !self.is_set(bit);
                 if is_free {
@@ -234,10 +234,10 @@ impl Claims {
 }
 
 /// The restore destination, shared by the worker threads.
-struct Disk {
-    into: PathBuf,
+struct RestoreDisk {
+    target_dir: PathBuf,
     /// The destination already has files, whose matching blocks are kept.
-    compares: bool,
+    is_delta: bool,
     seed: Option<Seed>,
     files: Files,
     threads: Semaphore,
@@ -246,7 +246,7 @@ struct Disk {
 }
 
 /// Waits for the running workers, so that nothing is written after the restore has returned or was dropped.
-struct CancelOnDrop<'a>(&'a Disk);
+struct CancelOnDrop<'a>(&'a RestoreDisk);
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
@@ -254,10 +254,10 @@ impl Drop for CancelOnDrop<'_> {
     }
 }
 
-impl Disk {
+impl RestoreDisk {
     async fn run<T: Send + 'static>(
-        self: &Arc<Disk>,
-        work: impl FnOnce(&Disk) -> io::Result<T> + Send + 'static,
+        self: &Arc<RestoreDisk>,
+        work: impl FnOnce(&RestoreDisk) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let _thread = self.threads.acquire().await;
         let disk = Arc::clone(self);
@@ -269,13 +269,13 @@ impl Disk {
             }
         });
         let done = done.await.unwrap_or_else(|error| Err(error.into()));
-        done.map_err(Error::file("restore into", &self.into))
+        done.map_err(Error::file("restore into", &self.target_dir))
     }
 
     /// Returns the destination path of a file. The control file gets a temporary name, so that the server cannot start
     /// on an incomplete restore.
     fn path_of(&self, path: &str) -> PathBuf {
-        self.into.join(if path == CONTROL_FILE {
+        self.target_dir.join(if path == CONTROL_FILE {
             NEXT_CONTROL_FILE
         } else {
             path
@@ -283,10 +283,10 @@ impl Disk {
     }
 
     /// Removes what the backup does not have, and creates the directories and the empty files.
-    fn lay_out(&self, items: &[Item]) -> io::Result<()> {
-        if self.compares {
+    fn create_layout(&self, items: &[Item]) -> io::Result<()> {
+        if self.is_delta {
             let listed: BTreeSet<PathBuf> = items.iter().map(|item| self.path_of(&item.path)).collect();
-            increment::remove_all_but(&self.into, &listed).map_err(io::Error::other)?;
+            incremental::remove_all_but(&self.target_dir, &listed).map_err(io::Error::other)?;
         }
         let mut directories = BTreeSet::new();
         for item in items {
@@ -297,13 +297,13 @@ impl Disk {
                 ItemKind::Link { .. } => None,
             };
             if let Some(directory) = directory.filter(|directory| directories.insert(*directory)) {
-                let directory = self.into.join(directory);
+                let directory = self.target_dir.join(directory);
                 fs::create_dir_all(&directory)
                     .and_then(|()| fs::set_permissions(&directory, Permissions::from_mode(0o700)))
-                    .map_err(about(&item.path))?;
+                    .map_err(with_path(&item.path))?;
             }
             if let ItemKind::File { bytes: 0, .. } = item.kind {
-                self.open(&item.path).map_err(about(&item.path))?;
+                self.open(&item.path).map_err(with_path(&item.path))?;
             }
         }
         Ok(())
@@ -321,7 +321,7 @@ impl Disk {
         let file = options
             .custom_flags(OFlag::O_NOFOLLOW.bits())
             .open(self.path_of(path))?;
-        if self.compares {
+        if self.is_delta {
             let found = file.metadata()?;
             if found.len() > target.bytes {
                 file.set_len(target.bytes)?;
@@ -334,19 +334,19 @@ impl Disk {
     }
 
     /// Returns the blocks that neither the destination nor the seed has. A block that cannot be read is fetched.
-    fn reuse(&self, runs: &[Run]) -> io::Result<Vec<Run>> {
+    fn reuse_local_blocks(&self, runs: &[Run]) -> io::Result<Vec<Run>> {
         let mut missing = Vec::new();
-        let mut buffer = vec![0; WINDOW * BLOCK as usize];
+        let mut buffer = vec![0; WINDOW_BLOCKS * BLOCK as usize];
         for runs in runs.chunk_by(|a, b| a.path == b.path) {
             let path = &runs[0].path;
-            let file = self.open(path).map_err(about(path))?;
+            let file = self.open(path).map_err(with_path(path))?;
             let seed = self
                 .seed
                 .as_ref()
                 .and_then(|seed| os_account::open(seed.path_of(path)).ok());
             for run in runs {
                 let mut differing = vec![run.clone()];
-                if self.compares {
+                if self.is_delta {
                     differing = differences(run, &file, &mut buffer).0;
                 }
                 for run in differing {
@@ -356,8 +356,8 @@ impl Disk {
                     };
                     let (rest, content) = differences(&run, seed, &mut buffer);
                     // The blocks that differ are overwritten later.
-                    file.write_all_at(content, run.in_file().start)
-                        .map_err(about(path))?;
+                    file.write_all_at(content, run.file_range().start)
+                        .map_err(with_path(path))?;
                     missing.extend(rest);
                 }
             }
@@ -369,10 +369,10 @@ impl Disk {
     fn write(&self, runs: &[Run], reader: &mut PartReader) -> io::Result<Result<(), String>> {
         for runs in runs.chunk_by(|a, b| a.path == b.path) {
             let path = &runs[0].path;
-            let file = self.open(path).map_err(about(path))?;
+            let file = self.open(path).map_err(with_path(path))?;
             for run in runs {
                 let zeros;
-                let content = match run.in_part() {
+                let content = match run.part_range() {
                     Some(range) => reader.read(range),
                     None => {
                         zeros = vec![0; run.bytes() as usize];
@@ -381,14 +381,14 @@ impl Disk {
                 };
                 match content.and_then(|content| run.check(content).map(|()| content)) {
                     Ok(content) => file
-                        .write_all_at(content, run.in_file().start)
-                        .map_err(about(path))?,
+                        .write_all_at(content, run.file_range().start)
+                        .map_err(with_path(path))?,
                     Err(damage) => return Ok(Err(damage)),
                 }
             }
             if runs.len() > 1 {
                 // Starts the writeback, so that the disk works before the final flush, which reports any error.
-                let (start, end) = (runs[0].in_file().start, runs[runs.len() - 1].in_file().end);
+                let (start, end) = (runs[0].file_range().start, runs[runs.len() - 1].file_range().end);
                 let (start, length) = (start.cast_signed(), end.saturating_sub(start).cast_signed());
                 let _ = posix_fadvise(&file, start, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
             }
@@ -399,13 +399,13 @@ impl Disk {
 
 /// Returns the blocks of `run` that differ in `file`, and the file's content in the run's range.
 fn differences<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> (Vec<Run>, &'a [u8]) {
-    let length = file.read_at(&mut buffer[..run.bytes() as usize], run.in_file().start);
+    let length = file.read_at(&mut buffer[..run.bytes() as usize], run.file_range().start);
     let content = &buffer[..length.unwrap_or(0)];
     let mut pairs = run.digests.iter().zip(content.chunks(BLOCK as usize));
     let differs = |_| !pairs.next().is_some_and(|(digest, block)| digest.matches(block));
-    (run.select(WINDOW, differs), content)
+    (run.select(WINDOW_BLOCKS, differs), content)
 }
 
-fn about(path: &str) -> impl FnOnce(io::Error) -> io::Error {
+fn with_path(path: &str) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("\"{path}\": {error}"))
 }

@@ -3,10 +3,10 @@
 //! The new backup takes over the ID and adds parts. It reuses a block only if the server sends the same content again,
 //! and it deletes nothing. If the earlier writer is still running, one of the two fails on an existing object name.
 
-use crate::catalogue::{Part, readable_backups};
+use crate::backup_metadata::{Part, readable_backups};
 use crate::envelope::Header;
 use crate::error::Error;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ const CONCURRENCY: usize = 32;
 
 /// A backup without metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Interrupted {
+pub struct InterruptedBackup {
     pub id: String,
     /// Indexed by part number. An entry is empty if the part or its index is missing from any repository.
     pub(crate) parts: Vec<Part>,
@@ -26,26 +26,26 @@ pub struct Interrupted {
 }
 
 /// Finds a resumable backup that was interrupted within the last day and after the newest finished backup began.
-pub async fn interrupted(
+pub async fn find_interrupted(
     repositories: &[Repository],
-    line: &Line,
+    incarnation: &IncarnationKey,
     now_ms: i64,
-) -> Result<Option<Interrupted>, Error> {
+) -> Result<Option<InterruptedBackup>, Error> {
     let Some(first) = repositories.first() else {
         return Ok(None);
     };
-    let (finished, _) = readable_backups(first, line).await?;
+    let (finished, _) = readable_backups(first, incarnation).await?;
     let since_ms = finished
         .iter()
         .map(|entry| entry.begun_ms)
         .fold(now_ms - RESUMABLE_MS, i64::max);
-    let ids = first.store.folders(&line.backups()).await?;
+    let ids = first.store.list_dirs(&incarnation.backups()).await?;
     let unfinished = ids
         .iter()
         .filter(|id| finished.iter().all(|entry| entry.id != **id));
     // The IDs of scheduled and manual backups do not sort by time together.
     for id in unfinished.rev() {
-        if let Some(found) = resumable(repositories, line, id, since_ms).await? {
+        if let Some(found) = resumable(repositories, incarnation, id, since_ms).await? {
             return Ok(Some(found));
         }
     }
@@ -54,24 +54,24 @@ pub async fn interrupted(
 
 async fn resumable(
     repositories: &[Repository],
-    line: &Line,
+    incarnation: &IncarnationKey,
     id: &str,
     since_ms: i64,
-) -> Result<Option<Interrupted>, Error> {
+) -> Result<Option<InterruptedBackup>, Error> {
     let mut count = 0;
     let mut stored_bytes = None;
     let mut listings: Vec<BTreeSet<String>> = Vec::new();
     for repository in repositories {
-        let listed = repository.list(&line.backup_folder(id)).await?;
+        let listed = repository.list(&incarnation.backup_dir(id)).await?;
         let is_recent = listed.iter().any(|object| object.modified_ms >= since_ms);
         stored_bytes.get_or_insert_with(|| listed.iter().map(|object| object.bytes).sum());
         let keys: BTreeSet<String> = listed.into_iter().map(|object| object.key).collect();
         // These objects can be written only once, so a backup that has any of them cannot be resumed.
-        let is_closed = [line.manifest(id), line.files(id), line.backup(id)]
+        let is_closed = [incarnation.manifest(id), incarnation.files(id), incarnation.backup(id)]
             .iter()
             .any(|key| keys.contains(key));
         let is_expiring =
-            repository.exists(&line.tombstone(id)).await? || repository.exists(&line.sweep(id)).await?;
+            repository.exists(&incarnation.tombstone(id)).await? || repository.exists(&incarnation.deletion_marker(id)).await?;
         if !is_recent || is_closed || is_expiring {
             return Ok(None);
         }
@@ -83,7 +83,7 @@ async fn resumable(
     }
     let listings = &listings;
     let parts = stream::iter(0..count).map(|number| async move {
-        let keys = [line.part(id, number), line.index(id, number)];
+        let keys = [incarnation.part(id, number), incarnation.index(id, number)];
         if !listings
             .iter()
             .all(|listing| keys.iter().all(|key| listing.contains(key)))
@@ -103,7 +103,7 @@ async fn resumable(
         )
     });
     let parts: Vec<Part> = parts.buffered(CONCURRENCY).try_collect().await?;
-    Ok(parts.iter().any(Part::exists).then(|| Interrupted {
+    Ok(parts.iter().any(Part::exists).then(|| InterruptedBackup {
         id: id.to_owned(),
         parts,
         stored_bytes: stored_bytes.unwrap_or_default(),

@@ -9,7 +9,7 @@ use agent_core::pg::relation_file;
 use std::collections::VecDeque;
 
 /// The maximum size of a part before compression.
-const PART: usize = 16 << 20;
+const PART_BYTES: usize = 16 << 20;
 
 /// The content of the parts.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(crate) enum Mode {
     Changes(BlockMap),
 }
 
-pub(crate) struct Cut {
+pub(crate) struct FinishedPart {
     pub content: Vec<u8>,
     pub index: Vec<u8>,
 }
@@ -31,16 +31,16 @@ pub(crate) struct Splitter {
     runs: Vec<Run>,
     file: Option<OpenFile>,
     pub list: Vec<u8>,
-    pub finished: VecDeque<Cut>,
+    pub finished: VecDeque<FinishedPart>,
     /// Buffers of stored parts. Reusing them avoids page faults.
-    pub spare: Vec<Vec<u8>>,
+    pub spare_buffers: Vec<Vec<u8>>,
 }
 
 struct OpenFile {
     path: String,
     bytes: u64,
     is_main_fork: bool,
-    known: Vec<Digest>,
+    stored_digests: Vec<Digest>,
     combined: bool,
     /// The number of complete blocks received.
     received: u32,
@@ -52,12 +52,12 @@ impl Splitter {
     pub(crate) fn new(mode: Mode) -> Splitter {
         Splitter {
             mode,
-            buffer: Vec::with_capacity(PART),
+            buffer: Vec::with_capacity(PART_BYTES),
             runs: Vec::new(),
             file: None,
             list: Vec::new(),
             finished: VecDeque::new(),
-            spare: Vec::new(),
+            spare_buffers: Vec::new(),
         }
     }
 
@@ -65,13 +65,13 @@ impl Splitter {
         matches!(self.mode, Mode::Changes(_))
     }
 
-    pub(crate) fn cut(&mut self) {
+    pub(crate) fn finish_part(&mut self) {
         if self.buffer.is_empty() && self.runs.is_empty() {
             return;
         }
-        let mut next = self.spare.pop().unwrap_or_else(|| Vec::with_capacity(PART));
+        let mut next = self.spare_buffers.pop().unwrap_or_else(|| Vec::with_capacity(PART_BYTES));
         next.clear();
-        self.finished.push_back(Cut {
+        self.finished.push_back(FinishedPart {
             content: std::mem::replace(&mut self.buffer, next),
             index: index::encode(&std::mem::take(&mut self.runs)),
         });
@@ -79,7 +79,7 @@ impl Splitter {
 
     fn record(&mut self, file: &OpenFile, block: u32, offset: u32, digest: Digest) {
         let continues = |run: &Run| {
-            let next = run.in_part().map(|range| range.end);
+            let next = run.part_range().map(|range| range.end);
             run.blocks().end == u64::from(block) && next == Some(u64::from(offset)) && run.path == file.path
         };
         match self.runs.last_mut() {
@@ -87,7 +87,7 @@ impl Splitter {
             _ => self.runs.push(Run {
                 path: file.path.clone(),
                 file_bytes: file.bytes,
-                first: block,
+                first_block: block,
                 offset: Some(offset),
                 digests: vec![digest],
             }),
@@ -98,22 +98,22 @@ impl Splitter {
         while !piece.is_empty() {
             let block = file.received;
             let length = (file.bytes - u64::from(block) * BLOCK).min(BLOCK) as usize;
-            if file.pending == 0 && self.buffer.len() + length > PART {
-                self.cut();
+            if file.pending == 0 && self.buffer.len() + length > PART_BYTES {
+                self.finish_part();
             }
-            let (now, rest) = piece.split_at(piece.len().min(length - file.pending));
-            self.buffer.extend_from_slice(now);
-            (file.pending, piece) = (file.pending + now.len(), rest);
+            let (chunk, rest) = piece.split_at(piece.len().min(length - file.pending));
+            self.buffer.extend_from_slice(chunk);
+            (file.pending, piece) = (file.pending + chunk.len(), rest);
             if file.pending < length {
                 break;
             }
             (file.pending, file.received) = (0, file.received + 1);
             let start = self.buffer.len() - length;
             let digest = Digest::of(&self.buffer[start..], file.is_main_fork);
-            match file.known.get(block as usize) {
-                Some(known) if known.hash == digest.hash => self.buffer.truncate(start),
+            match file.stored_digests.get(block as usize) {
+                Some(stored_digests) if stored_digests.hash == digest.hash => self.buffer.truncate(start),
                 // The same page from another node. Only hint bits and unused space differ.
-                Some(known) if known.version != 0 && known.version == digest.version => {
+                Some(stored_digests) if stored_digests.version != 0 && stored_digests.version == digest.version => {
                     file.combined = true;
                     self.buffer.truncate(start);
                 }
@@ -126,24 +126,24 @@ impl Splitter {
 impl Visitor for Splitter {
     fn framing(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.is_packed() {
-            if self.buffer.len() == PART {
-                self.cut();
+            if self.buffer.len() == PART_BYTES {
+                self.finish_part();
             }
-            let (now, rest) = bytes.split_at(bytes.len().min(PART - self.buffer.len()));
-            self.buffer.extend_from_slice(now);
+            let (chunk, rest) = bytes.split_at(bytes.len().min(PART_BYTES - self.buffer.len()));
+            self.buffer.extend_from_slice(chunk);
             bytes = rest;
         }
     }
 
     fn begin(&mut self, entry: &Entry) -> Result<(), String> {
         let kind = match &entry.kind {
-            EntryKind::Folder => ItemKind::Directory,
+            EntryKind::Directory => ItemKind::Directory,
             EntryKind::Link(target) => ItemKind::Link {
                 target: target.clone(),
             },
             EntryKind::File if entry.path == MANIFEST => return Ok(()),
             EntryKind::File => {
-                let known = match &self.mode {
+                let stored_digests = match &self.mode {
                     Mode::Archive => Ok(Vec::new()),
                     Mode::Changes(map) => map.digests(&entry.path),
                 };
@@ -152,7 +152,7 @@ impl Visitor for Splitter {
                     is_main_fork: relation_file::parse(&path).is_some_and(|file| file.is_main_fork),
                     path,
                     bytes: entry.bytes,
-                    known: known.map_err(|error| format!("could not read the block hashes: {error}"))?,
+                    stored_digests: stored_digests.map_err(|error| format!("could not read the block hashes: {error}"))?,
                     combined: false,
                     received: 0,
                     pending: 0,

@@ -1,16 +1,16 @@
 //! Backs up a model of a data directory, and compares each restore with it.
 
-use super::{Seed, interrupted};
-use crate::backup::{BackupFacts, BackupWriter, Reuse};
-use crate::catalogue::{Catalogue, backups, chain};
+use super::{Seed, find_interrupted};
+use crate::backup::{BackupIdentity, BackupWriter, BlockReuse};
+use crate::backup_metadata::{BackupMetadata, backups, chain};
 use crate::codec::Codec;
 use crate::config::RepositoryConfig;
 use crate::control_file::ControlCheck;
 use crate::control_file::tests::control_file;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::tar::tests::entry;
-use crate::unpack::{Destination, Unpacked, restore};
+use crate::restore::{Destination, RestoreStats, restore};
 use crate::verify::verify;
 use agent_core::pg::SystemId;
 use std::collections::BTreeMap;
@@ -82,14 +82,14 @@ fn read_tree(root: &Path, directory: &Path, into: &mut Data) {
     }
 }
 
-struct Rig {
+struct Fixture {
     directory: tempfile::TempDir,
     repository: Repository,
-    line: Line,
+    line: IncarnationKey,
 }
 
-impl Rig {
-    async fn new(compression: Codec, encrypted: bool) -> Rig {
+impl Fixture {
+    async fn new(compression: Codec, encrypted: bool) -> Fixture {
         let directory = tempfile::tempdir().expect("directory");
         let (path, key) = (directory.path().join("repository"), directory.path().join("key"));
         fs::create_dir(&path).expect("repository");
@@ -100,9 +100,9 @@ impl Rig {
             key_file: encrypted.then_some(key),
             ..RepositoryConfig::directory("test", path)
         };
-        Rig {
+        Fixture {
             repository: Repository::open_to_write(&config, None).await.expect("opens"),
-            line: Line::new("demo", SYSTEM),
+            line: IncarnationKey::new("demo", SYSTEM),
             directory,
         }
     }
@@ -111,12 +111,12 @@ impl Rig {
         self.directory.path().join(name)
     }
 
-    async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: Reuse) -> BackupWriter {
+    async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: BlockReuse) -> BackupWriter {
         let all = backups(&self.repository, &self.line).await.expect("lists");
         let chain = parent.and_then(|parent| chain(&all, parent)).unwrap_or_default();
-        let facts = BackupFacts {
+        let facts = BackupIdentity {
             id: id.to_owned(),
-            line: self.line.clone(),
+            incarnation: self.line.clone(),
             system_id: SYSTEM,
             node: node.to_owned(),
             from_standby: true,
@@ -125,13 +125,13 @@ impl Rig {
             begun_ms: 1,
             parent: parent.map(str::to_owned),
         };
-        let reuse = Reuse {
+        let reuse = BlockReuse {
             chain: chain.into_iter().cloned().collect(),
             checksums: reuse.checksums.or(Some(false)),
-            scratch: self.path(""),
+            temp_dir: self.path(""),
             ..reuse
         };
-        let writer = BackupWriter::reusing(std::slice::from_ref(&self.repository), facts, reuse);
+        let writer = BackupWriter::begin_with_reuse(std::slice::from_ref(&self.repository), facts, reuse);
         writer.await.expect("begins")
     }
 
@@ -140,9 +140,9 @@ impl Rig {
         id: &str,
         node: &str,
         parent: Option<&str>,
-        reuse: Reuse,
+        reuse: BlockReuse,
         data: &Data,
-    ) -> Catalogue {
+    ) -> BackupMetadata {
         let mut writer = self.writer(id, node, parent, reuse).await;
         // The pieces end in the middle of headers and blocks.
         for piece in archive(data).chunks(70_001) {
@@ -151,22 +151,22 @@ impl Rig {
         writer.finish(2).await.expect("finishes")
     }
 
-    async fn plain(&self, id: &str, parent: Option<&str>, data: &Data) -> Catalogue {
-        self.back_up(id, "n1", parent, Reuse::default(), data).await
+    async fn back_up_with_defaults(&self, id: &str, parent: Option<&str>, data: &Data) -> BackupMetadata {
+        self.back_up(id, "n1", parent, BlockReuse::default(), data).await
     }
 
     async fn restore(
         &self,
-        backup: &Catalogue,
+        backup: &BackupMetadata,
         name: &str,
         delta: bool,
         seed: Option<Seed>,
-    ) -> Result<(Data, Unpacked), crate::Error> {
+    ) -> Result<(Data, RestoreStats), crate::Error> {
         let into = &self.path(name);
         fs::create_dir_all(into).expect("directory");
         let destination = Destination {
-            into,
-            places: &[],
+            data_dir: into,
+            mappings: &[],
             delta,
             seed,
         };
@@ -176,7 +176,7 @@ impl Rig {
         Ok((found, done))
     }
 
-    async fn restores_as(&self, backup: &Catalogue, expected: &Data) {
+    async fn assert_restores_to(&self, backup: &BackupMetadata, expected: &Data) {
         let (found, _) = self
             .restore(backup, "restored", false, None)
             .await
@@ -189,7 +189,7 @@ impl Rig {
         self.path("repository").join(key)
     }
 
-    async fn unsound(&self) -> Vec<String> {
+    async fn damaged_backup_keys(&self) -> Vec<String> {
         let verified = verify(&self.repository, &self.line, None, None, |_, _| ())
             .await
             .expect("verifies");
@@ -203,18 +203,18 @@ impl Rig {
 
 #[tokio::test]
 async fn one_percent_of_changed_pages_stores_less_than_three_percent() {
-    let rig = Rig::new(Codec::Zstd, false).await;
+    let fixture = Fixture::new(Codec::Zstd, false).await;
     let mut data = data(2500);
-    let full = rig.plain("full", None, &data).await;
+    let full = fixture.back_up_with_defaults("full", None, &data).await;
     assert_eq!((full.parts.len(), full.bytes), (2, archive(&data).len() as u64));
     for number in (7..2500).step_by(100) {
         set_page(&mut data, number, &page(9000 + number as u64, START + 8));
     }
-    let next = rig.plain("next", Some("full"), &data).await;
+    let next = fixture.back_up_with_defaults("next", Some("full"), &data).await;
     assert_eq!(next.bytes, 25 * PAGE as u64);
     assert!(100 * next.stored_bytes < 3 * full.stored_bytes);
-    rig.restores_as(&next, &data).await;
-    assert_eq!(rig.unsound().await, [""; 0]);
+    fixture.assert_restores_to(&next, &data).await;
+    assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
 }
 
 #[tokio::test]
@@ -227,9 +227,9 @@ async fn every_backup_of_a_random_history_restores_exactly() {
         (state >> 33) % below
     };
     for (codec, encrypted) in [(Codec::Zstd, true), (Codec::Lz4, false), (Codec::None, true)] {
-        let rig = Rig::new(codec, encrypted).await;
+        let fixture = Fixture::new(codec, encrypted).await;
         let mut data = data(100);
-        let mut history = vec![(rig.plain("0", None, &data).await, data.clone())];
+        let mut history = vec![(fixture.back_up_with_defaults("0", None, &data).await, data.clone())];
         for step in 1..15 {
             for _ in 0..4 {
                 let path = format!("base/1/{}", 100 + random(4));
@@ -246,46 +246,46 @@ async fn every_backup_of_a_random_history_restores_exactly() {
             }
             let parent = (step - 1).to_string();
             history.push((
-                rig.plain(&step.to_string(), Some(&parent), &data).await,
+                fixture.back_up_with_defaults(&step.to_string(), Some(&parent), &data).await,
                 data.clone(),
             ));
         }
         for (backup, expected) in &history {
-            rig.restores_as(backup, expected).await;
+            fixture.assert_restores_to(backup, expected).await;
             let (other, expected) = &history[random(15) as usize];
-            let (found, _) = rig.restore(other, "delta", true, None).await.expect("restores");
+            let (found, _) = fixture.restore(other, "delta", true, None).await.expect("restores");
             assert!(found == *expected, "delta restore of {} differs", other.id);
         }
     }
 }
 
 #[tokio::test]
-async fn hint_bits_of_another_node_are_ignored_only_where_that_is_safe() {
-    let rig = Rig::new(Codec::Zstd, false).await;
+async fn ignores_hint_bit_differences_only_when_safe() {
+    let fixture = Fixture::new(Codec::Zstd, false).await;
     let mut stored = data(6);
     set_page(&mut stored, 1, &page(1, START));
     set_page(&mut stored, 2, &page(2, 0));
     stored.insert(format!("{TABLE}_vm"), page(50, 16));
-    rig.plain("full", None, &stored).await;
+    fixture.back_up_with_defaults("full", None, &stored).await;
     let mut other = stored.clone();
     for number in 0..4 {
         other.get_mut(TABLE).expect("table")[number * PAGE + 100] ^= 1;
     }
     other.get_mut(TABLE).expect("table")[3 * PAGE + 10] = 4;
     other.get_mut(&format!("{TABLE}_vm")).expect("map")[100] ^= 1;
-    let follows = |follows_chain, checksums| Reuse {
+    let follows = |follows_chain, checksums| BlockReuse {
         follows_chain,
         checksums: Some(checksums),
-        ..Reuse::default()
+        ..BlockReuse::default()
     };
 
     // Page 1 may be torn, page 2 has no LSN, page 3 became all-visible, and the map changes without an LSN.
-    let next = rig
+    let next = fixture
         .back_up("a", "n2", Some("full"), follows(true, false), &other)
         .await;
     let mut expected = other.clone();
     set_page(&mut expected, 0, &stored[TABLE][..PAGE]);
-    rig.restores_as(&next, &expected).await;
+    fixture.assert_restores_to(&next, &expected).await;
 
     let exact = [
         ("b", "n1", follows(true, false)),
@@ -293,8 +293,8 @@ async fn hint_bits_of_another_node_are_ignored_only_where_that_is_safe() {
         ("d", "n2", follows(true, true)),
     ];
     for (id, node, reuse) in exact {
-        let next = rig.back_up(id, node, Some("full"), reuse, &other).await;
-        rig.restores_as(&next, &other).await;
+        let next = fixture.back_up(id, node, Some("full"), reuse, &other).await;
+        fixture.assert_restores_to(&next, &other).await;
     }
 }
 
@@ -310,18 +310,18 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
         fs::write(path.join(key), content).expect("writes");
     }
     let config = RepositoryConfig::directory("test", path);
-    let rig = Rig {
+    let fixture = Fixture {
         repository: Repository::open_to_write(&config, None).await.expect("opens"),
-        line: Line::new("demo", SYSTEM),
+        line: IncarnationKey::new("demo", SYSTEM),
         directory,
     };
-    let all = backups(&rig.repository, &rig.line).await.expect("lists");
+    let all = backups(&fixture.repository, &fixture.line).await.expect("lists");
     let next = all
         .iter()
         .find(|entry| entry.id == "next")
         .expect("exists")
         .clone();
-    let verified = verify(&rig.repository, &rig.line, None, None, |_, _| ()).await;
+    let verified = verify(&fixture.repository, &fixture.line, None, None, |_, _| ()).await;
     let warning = crate::unreliable(&all, "next").expect("affected");
     assert_eq!(warning.alternative, "short");
     assert_eq!(verified.expect("verifies").warnings, [warning.to_string()]);
@@ -331,40 +331,40 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
         .get_mut(TABLE)
         .expect("table")
         .extend([vec![0; 2 * PAGE], page(99, 800)].concat());
-    rig.restores_as(&next, &expected).await;
-    let last = rig.plain("last", Some("next"), &expected).await;
+    fixture.assert_restores_to(&next, &expected).await;
+    let last = fixture.back_up_with_defaults("last", Some("next"), &expected).await;
     assert_eq!(last.bytes, 6, "only the label differs");
-    rig.restores_as(&last, &expected).await;
+    fixture.assert_restores_to(&last, &expected).await;
 }
 
 #[tokio::test]
-async fn a_delta_restore_and_a_seeded_restore_read_only_the_frames_that_differ() {
+async fn delta_and_seeded_restores_read_only_changed_frames() {
     for encrypted in [false, true] {
-        let rig = Rig::new(Codec::Zstd, encrypted).await;
+        let fixture = Fixture::new(Codec::Zstd, encrypted).await;
         let expected = data(400);
-        let full = rig.plain("full", None, &expected).await;
-        rig.restore(&full, "old", false, None).await.expect("restores");
+        let full = fixture.back_up_with_defaults("full", None, &expected).await;
+        fixture.restore(&full, "old", false, None).await.expect("restores");
         // Any read of the middle of the part now fails.
-        let part = rig.object(&rig.line.part("full", 0));
+        let part = fixture.object(&fixture.line.part("full", 0));
         let mut object = fs::read(&part).expect("part");
         object[100 * PAGE..300 * PAGE].fill(0);
         fs::write(&part, object).expect("part");
-        assert!(rig.restore(&full, "new", false, None).await.is_err());
+        assert!(fixture.restore(&full, "new", false, None).await.is_err());
         let mut table = expected[TABLE].clone();
         table[5 * PAGE + 9] ^= 1;
         table.truncate(398 * PAGE + 17);
-        fs::write(rig.path("old").join(TABLE), table).expect("table");
-        fs::write(rig.path("old").join("base/1/extra"), "x").expect("file");
+        fs::write(fixture.path("old").join(TABLE), table).expect("table");
+        fs::write(fixture.path("old").join("base/1/extra"), "x").expect("file");
 
         let seed = Seed {
-            data_dir: rig.path("old"),
+            data_dir: fixture.path("old"),
             suffix: String::new(),
         };
         for (name, delta, seed) in [("seeded", false, Some(seed)), ("old", true, None)] {
-            let (found, done) = rig.restore(&full, name, delta, seed).await.expect("restores");
+            let (found, done) = fixture.restore(&full, name, delta, seed).await.expect("restores");
             assert!(found == expected, "{name} differs");
             assert!(
-                (397 * PAGE as u64..398 * PAGE as u64).contains(&done.kept),
+                (397 * PAGE as u64..398 * PAGE as u64).contains(&done.kept_bytes),
                 "{done:?}"
             );
         }
@@ -373,20 +373,20 @@ async fn a_delta_restore_and_a_seeded_restore_read_only_the_frames_that_differ()
 
 #[tokio::test]
 async fn an_interrupted_restore_continues() {
-    let rig = Rig::new(Codec::None, false).await;
+    let fixture = Fixture::new(Codec::None, false).await;
     let expected = data(2500);
-    let full = rig.plain("full", None, &expected).await;
-    let (part, away) = (rig.object(&rig.line.part("full", 1)), rig.path("away"));
-    let into = &rig.path("data");
+    let full = fixture.back_up_with_defaults("full", None, &expected).await;
+    let (part, moved) = (fixture.object(&fixture.line.part("full", 1)), fixture.path("away"));
+    let into = &fixture.path("data");
     fs::create_dir(into).expect("directory");
     let destination = Destination {
-        into,
-        places: &[],
+        data_dir: into,
+        mappings: &[],
         delta: false,
         seed: None,
     };
     let failed = restore(
-        &rig.repository,
+        &fixture.repository,
         &full,
         destination,
         |_| (),
@@ -394,121 +394,121 @@ async fn an_interrupted_restore_continues() {
     )
     .await;
     assert!(failed.is_err() && crate::is_interrupted(into));
-    fs::rename(&part, &away).expect("moves");
-    let (found, _) = rig
+    fs::rename(&part, &moved).expect("moves");
+    let (found, _) = fixture
         .restore(&full, "data", false, None)
         .await
         .expect("needs no part");
     assert!(found == expected && !crate::is_interrupted(into));
     assert!(
-        rig.restore(&full, "data", false, None).await.is_err(),
+        fixture.restore(&full, "data", false, None).await.is_err(),
         "a finished restore is not overwritten"
     );
 }
 
 #[tokio::test]
 async fn an_interrupted_backup_continues_with_current_content() {
-    let rig = Rig::new(Codec::None, true).await;
+    let fixture = Fixture::new(Codec::None, true).await;
     let mut data = data(6500);
-    let mut writer = rig.writer("first", "n1", None, Reuse::default()).await;
+    let mut writer = fixture.writer("first", "n1", None, BlockReuse::default()).await;
     writer
         .write(&archive(&data)[..6400 * PAGE])
         .await
         .expect("writes");
-    while !(0..3).all(|number| rig.object(&rig.line.index("first", number)).exists()) {
+    while !(0..3).all(|number| fixture.object(&fixture.line.index("first", number)).exists()) {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     drop(writer);
-    fs::remove_file(rig.object(&rig.line.index("first", 1))).expect("removes");
+    fs::remove_file(fixture.object(&fixture.line.index("first", 1))).expect("removes");
     set_page(&mut data, 3, &page(7777, 8));
     data.get_mut(TABLE).expect("table").truncate(6000 * PAGE);
 
     // A leftover that cannot be resumed, with an ID that sorts last.
-    let leftover = rig.object(&rig.line.part("later", 0));
+    let leftover = fixture.object(&fixture.line.part("later", 0));
     fs::create_dir_all(leftover.parent().expect("a parent")).expect("creates");
     fs::write(&leftover, "").expect("writes");
-    let repositories = std::slice::from_ref(&rig.repository);
-    let found = interrupted(repositories, &rig.line, 0).await.expect("lists");
+    let repositories = std::slice::from_ref(&fixture.repository);
+    let found = find_interrupted(repositories, &fixture.line, 0).await.expect("lists");
     assert_eq!(
-        interrupted(repositories, &rig.line, i64::MAX)
+        find_interrupted(repositories, &fixture.line, i64::MAX)
             .await
             .expect("lists"),
         None,
         "too old"
     );
     fs::remove_file(leftover).expect("removes");
-    let reuse = Reuse {
+    let reuse = BlockReuse {
         interrupted: found,
-        ..Reuse::default()
+        ..BlockReuse::default()
     };
-    let resumed = rig.back_up("first", "n2", None, reuse, &data).await;
+    let resumed = fixture.back_up("first", "n2", None, reuse, &data).await;
     let added: u64 = resumed.parts[3..].iter().map(|part| part.bytes).sum();
     assert!(
         !resumed.parts[1].exists() && added < 2052 * PAGE as u64,
         "{added}"
     );
-    rig.restores_as(&resumed, &data).await;
-    assert_eq!(rig.unsound().await, [""; 0]);
+    fixture.assert_restores_to(&resumed, &data).await;
+    assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
     assert_eq!(
-        interrupted(repositories, &rig.line, 0).await.expect("lists"),
+        find_interrupted(repositories, &fixture.line, 0).await.expect("lists"),
         None
     );
 
-    let copy = Rig::new(Codec::Zstd, false).await;
-    crate::copy(&rig.repository, &copy.repository, &rig.line, |_, _| ())
+    let copy = Fixture::new(Codec::Zstd, false).await;
+    crate::copy(&fixture.repository, &copy.repository, &fixture.line, |_, _| ())
         .await
         .expect("copies");
-    let next = copy.plain("next", Some("first"), &data).await;
+    let next = copy.back_up_with_defaults("next", Some("first"), &data).await;
     assert_eq!(next.bytes, 0);
-    copy.restores_as(&next, &data).await;
+    copy.assert_restores_to(&next, &data).await;
 }
 
 #[tokio::test]
-async fn a_lost_index_is_reported_and_does_not_prevent_restoring_a_full_backup() {
-    let rig = Rig::new(Codec::Zstd, false).await;
+async fn lost_index_is_reported_but_full_backup_restores() {
+    let fixture = Fixture::new(Codec::Zstd, false).await;
     let mut data = data(20);
-    let full = rig.plain("full", None, &data).await;
+    let full = fixture.back_up_with_defaults("full", None, &data).await;
     let before = data.clone();
     set_page(&mut data, 3, &page(7777, 8));
-    let next = rig.plain("next", Some("full"), &data).await;
-    let key = rig.line.index("full", 0);
-    fs::write(rig.object(&key), "damaged").expect("index");
-    assert_eq!(rig.unsound().await, [key]);
-    rig.restores_as(&full, &before).await;
-    assert!(rig.restore(&next, "next", false, None).await.is_err());
-    assert!(!rig.path("next/global/pg_control").exists());
+    let next = fixture.back_up_with_defaults("next", Some("full"), &data).await;
+    let key = fixture.line.index("full", 0);
+    fs::write(fixture.object(&key), "damaged").expect("index");
+    assert_eq!(fixture.damaged_backup_keys().await, [key]);
+    fixture.assert_restores_to(&full, &before).await;
+    assert!(fixture.restore(&next, "next", false, None).await.is_err());
+    assert!(!fixture.path("next/global/pg_control").exists());
 }
 
 #[tokio::test]
 async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
-    let rig = Rig::new(Codec::Zstd, true).await;
+    let fixture = Fixture::new(Codec::Zstd, true).await;
     let mut valid = data(20);
     valid.insert("global/pg_control".to_owned(), control_file(1800, 292));
     let mut torn = valid.clone();
     torn.get_mut("global/pg_control").expect("control file")[40] ^= 1;
     for (id, parent) in [("full", None), ("next", Some("full"))] {
-        let mut writer = rig.writer(id, "n1", parent, Reuse::default()).await;
+        let mut writer = fixture.writer(id, "n1", parent, BlockReuse::default()).await;
         for piece in archive(&torn).chunks(101) {
             writer.write(piece).await.expect("writes");
         }
         assert_eq!(writer.check_control_file(), ControlCheck::Torn);
-        let reuse = Reuse {
+        let reuse = BlockReuse {
             interrupted: Some(writer.interrupt().await.expect("stores")),
-            ..Reuse::default()
+            ..BlockReuse::default()
         };
-        let mut writer = rig.writer(id, "n1", parent, reuse).await;
+        let mut writer = fixture.writer(id, "n1", parent, reuse).await;
         writer.write(&archive(&valid)).await.expect("writes");
         assert_eq!(writer.check_control_file(), ControlCheck::Valid);
         let backup = writer.finish(2).await.expect("finishes");
-        rig.restores_as(&backup, &valid).await;
+        fixture.assert_restores_to(&backup, &valid).await;
     }
-    assert_eq!(rig.unsound().await, [""; 0]);
+    assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
 
     // Earlier releases stored the file unchecked.
-    rig.plain("old-full", None, &torn).await;
-    rig.plain("old-next", Some("full"), &torn).await;
+    fixture.back_up_with_defaults("old-full", None, &torn).await;
+    fixture.back_up_with_defaults("old-next", Some("full"), &torn).await;
     assert_eq!(
-        rig.unsound().await,
-        ["old-full", "old-next"].map(|id| rig.line.backup(id))
+        fixture.damaged_backup_keys().await,
+        ["old-full", "old-next"].map(|id| fixture.line.backup(id))
     );
 }

@@ -1,13 +1,13 @@
 //! Tests retention under crashes at any store call, concurrent runs, and races with pins and new backups.
 
 use super::*;
-use crate::backup::{BackupFacts, BackupWriter};
-use crate::catalogue::{Catalogue, backups};
+use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup_metadata::{BackupMetadata, backups};
 use crate::envelope::Kind;
 use crate::faulty_store::{FaultyStore, keys};
 use crate::inventory::inventory;
-use crate::marks::{Pin, pin, pins, unpin};
-use crate::retention::Age;
+use crate::pins::{Pin, pin, pins, unpin};
+use crate::retention::RetentionPeriod;
 use crate::tar;
 use crate::wal_name::Segment;
 use agent_core::pg::{Lsn, SystemId, TimelineId};
@@ -20,13 +20,13 @@ use std::time::Duration;
 const MIB: u64 = 1 << 20;
 const DAY: i64 = 86_400_000;
 
-pub(super) fn line() -> Line {
-    Line::new("demo", SystemId(1))
+pub(super) fn incarnation() -> IncarnationKey {
+    IncarnationKey::new("demo", SystemId(1))
 }
 
 /// Returns a time `days` after the current time of the store's clock.
 #[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
-pub(super) fn later(days: i64) -> i64 {
+pub(super) fn days_from_now(days: i64) -> i64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .expect("after 1970");
@@ -53,20 +53,20 @@ pub(super) async fn back_up(
     id: &str,
     segment: u64,
     parent: Option<&str>,
-) -> Result<Catalogue, Error> {
-    let facts = BackupFacts {
+) -> Result<BackupMetadata, Error> {
+    let identity = BackupIdentity {
         id: id.to_owned(),
-        line: line(),
+        incarnation: incarnation(),
         system_id: SystemId(1),
         node: "n1".to_owned(),
         from_standby: true,
         server_version: 180_000,
         segment_bytes: MIB,
-        begun_ms: later(0) + i64::try_from(segment).expect("small") * 1000,
+        begun_ms: days_from_now(0) + i64::try_from(segment).expect("small") * 1000,
         parent: parent.map(str::to_owned),
     };
-    let ended_ms = facts.begun_ms + 500;
-    let mut writer = BackupWriter::begin(std::slice::from_ref(repository), facts).await?;
+    let ended_ms = identity.begun_ms + 500;
+    let mut writer = BackupWriter::begin(std::slice::from_ref(repository), identity).await?;
     writer
         .write(&archive(segment * MIB + 40, segment * MIB + 400))
         .await?;
@@ -74,14 +74,14 @@ pub(super) async fn back_up(
 }
 
 /// Returns a store with backups f1, i1, f2 and f3, WAL segments 1 to 20, and the leftovers of an interrupted backup.
-async fn base() -> Arc<InMemory> {
+async fn populated_store() -> Arc<InMemory> {
     let inner = Arc::new(InMemory::new());
-    let repository = Repository::over(Arc::clone(&inner) as Arc<dyn ObjectStore>)
+    let repository = Repository::from_store(Arc::clone(&inner) as Arc<dyn ObjectStore>)
         .await
         .expect("opens");
     for number in 1..=20 {
         let segment = Segment::numbered(TimelineId(1), number, MIB);
-        let key = line().segment(segment);
+        let key = incarnation().segment(segment);
         let name = segment.to_string();
         // Add incompressible bytes, because the segment size is not taken from very small objects.
         let mut content = vec![0; 1 << 20];
@@ -101,7 +101,7 @@ async fn base() -> Arc<InMemory> {
     ] {
         back_up(&repository, id, segment, parent).await.expect("is made");
     }
-    let debris = line().part("debris", 0);
+    let debris = incarnation().part("debris", 0);
     repository
         .create(
             debris,
@@ -120,41 +120,41 @@ fn forked(inner: &InMemory) -> Arc<InMemory> {
 }
 
 pub(super) async fn open(inner: &Arc<InMemory>) -> Repository {
-    Repository::over(Arc::clone(inner) as Arc<dyn ObjectStore>)
+    Repository::from_store(Arc::clone(inner) as Arc<dyn ObjectStore>)
         .await
         .expect("opens")
 }
 
-pub(super) fn policy(grace_days: i64) -> Policy {
-    Policy {
+pub(super) fn policy(grace_days: i64) -> RetentionPolicy {
+    RetentionPolicy {
         last: Some(1),
-        grace: Age { ms: grace_days * DAY },
-        ..Policy::default()
+        grace: RetentionPeriod { ms: grace_days * DAY },
+        ..RetentionPolicy::default()
     }
 }
 
 /// Asserts that every listed backup has all its content and WAL. Returns the backup IDs.
-async fn check_whole(repository: &Repository, what: &str) -> BTreeSet<String> {
-    let there = inventory(repository, &line()).await.expect("lists");
-    let all = backups(repository, &line()).await.expect("lists");
+async fn assert_restorable(repository: &Repository, case: &str) -> BTreeSet<String> {
+    let present = inventory(repository, &incarnation()).await.expect("lists");
+    let all = backups(repository, &incarnation()).await.expect("lists");
     for entry in &all {
-        assert_eq!(entry.lacks(&there), [], "{what}: {} lacks WAL", entry.id);
+        assert_eq!(entry.missing_wal(&present), [], "{case}: {} lacks WAL", entry.id);
         assert!(
-            crate::catalogue::chain(&all, &entry.id).is_some(),
-            "{what}: {}",
+            crate::backup_metadata::chain(&all, &entry.id).is_some(),
+            "{case}: {}",
             entry.id
         );
         for number in 0..entry.parts.len() {
-            let read = repository.read(&line().part(&entry.id, number)).await;
-            assert!(read.is_ok(), "{what}: {}: {read:?}", entry.id);
+            let read = repository.read(&incarnation().part(&entry.id, number)).await;
+            assert!(read.is_ok(), "{case}: {}: {read:?}", entry.id);
         }
     }
-    assert_eq!(there.holes(), [], "{what}: retention left a gap");
+    assert_eq!(present.wal_gaps(), [], "{case}: retention left a gap");
     all.into_iter().map(|entry| entry.id).collect()
 }
 
 /// Returns the store's keys, without their random components.
-async fn shape(inner: &InMemory) -> Vec<String> {
+async fn normalized_keys(inner: &InMemory) -> Vec<String> {
     let mut found = keys(inner).await;
     for key in &mut found {
         if key.contains("/expired/") {
@@ -165,22 +165,22 @@ async fn shape(inner: &InMemory) -> Vec<String> {
     found
 }
 
-async fn run(repository: &Repository, now_ms: i64) -> Result<Expiry, Error> {
-    expire(repository, &line(), &policy(1), now_ms, &[], false).await
+async fn run(repository: &Repository, now_ms: i64) -> Result<ExpiryReport, Error> {
+    expire(repository, &incarnation(), &policy(1), now_ms, &[], false).await
 }
 
 #[tokio::test]
-async fn what_goes_is_marked_and_goes_a_grace_later() {
-    let inner = base().await;
+async fn expired_backups_are_marked_then_deleted_after_grace() {
+    let inner = populated_store().await;
     let repository = open(&inner).await;
     let before = keys(&inner).await;
-    let preview = expire_telling(&repository, &line(), &policy(1), later(3), &[], true, &|_| {})
+    let preview = expire_with_progress(&repository, &incarnation(), &policy(1), days_from_now(3), &[], true, &|_| {})
         .await
         .expect("previews");
     assert_eq!(keys(&inner).await, before, "a preview changes nothing");
     let names: Vec<&str> = preview.going.iter().map(|going| going.backup.as_str()).collect();
     assert_eq!(names, ["f1", "i1", "f2", "debris"]);
-    let backups_of = |windows: Option<Vec<Window>>| -> Vec<Vec<String>> {
+    let backups_of = |windows: Option<Vec<RestoreWindow>>| -> Vec<Vec<String>> {
         windows
             .into_iter()
             .flatten()
@@ -191,17 +191,17 @@ async fn what_goes_is_marked_and_goes_a_grace_later() {
     assert_eq!(backups_of(preview.after), [["f3"]]);
     assert!(preview.wal_bytes > 0);
 
-    let first = run(&repository, later(3)).await.expect("runs");
-    assert_eq!(first.deleted, Deleted::default());
-    assert_eq!(check_whole(&repository, "marked").await.len(), 4);
-    assert_eq!(marked(&repository, &line()).await.expect("lists").len(), 4);
-    let early = run(&repository, later(3) + DAY / 2).await.expect("runs");
-    assert_eq!(early.deleted, Deleted::default());
-    let second = run(&repository, later(5)).await.expect("runs");
+    let first = run(&repository, days_from_now(3)).await.expect("runs");
+    assert_eq!(first.deleted, DeletionSummary::default());
+    assert_eq!(assert_restorable(&repository, "marked").await.len(), 4);
+    assert_eq!(deletion_due_times(&repository, &incarnation()).await.expect("lists").len(), 4);
+    let early = run(&repository, days_from_now(3) + DAY / 2).await.expect("runs");
+    assert_eq!(early.deleted, DeletionSummary::default());
+    let second = run(&repository, days_from_now(5)).await.expect("runs");
     assert_eq!(second.deleted.backups, ["debris", "f2", "i1", "f1"]);
     assert_eq!(second.deleted.segments, 14);
-    let left = check_whole(&repository, "swept").await;
-    assert_eq!(left, BTreeSet::from(["f3".to_owned()]));
+    let remaining = assert_restorable(&repository, "swept").await;
+    assert_eq!(remaining, BTreeSet::from(["f3".to_owned()]));
     let keys = keys(&inner).await;
     for gone in ["f1", "i1", "f2", "debris", "expiring"] {
         assert!(
@@ -209,144 +209,144 @@ async fn what_goes_is_marked_and_goes_a_grace_later() {
             "{gone}: {keys:?}"
         );
     }
-    let third = run(&repository, later(6)).await.expect("runs");
-    assert_eq!(third.deleted, Deleted::default());
+    let third = run(&repository, days_from_now(6)).await.expect("runs");
+    assert_eq!(third.deleted, DeletionSummary::default());
 }
 
 #[tokio::test]
-async fn a_pin_in_the_grace_rescues_a_backup_and_what_it_is_an_increment_of() {
-    let inner = base().await;
+async fn pin_during_grace_keeps_backup_and_its_parent() {
+    let inner = populated_store().await;
     let repository = open(&inner).await;
-    run(&repository, later(3)).await.expect("marks");
-    let mine = Pin {
+    run(&repository, days_from_now(3)).await.expect("marks");
+    let new_pin = Pin {
         backup: "i1".to_owned(),
         until_ms: None,
         hold: false,
         reason: "audit".to_owned(),
         at_ms: 0,
     };
-    pin(&repository, &line(), &mine).await.expect("is pinned");
-    let swept = run(&repository, later(5)).await.expect("sweeps");
+    pin(&repository, &incarnation(), &new_pin).await.expect("is pinned");
+    let swept = run(&repository, days_from_now(5)).await.expect("sweeps");
     assert_eq!(swept.deleted.backups, ["debris", "f2"]);
     assert_eq!(swept.rescued, ["f1", "i1"]);
-    assert_eq!(check_whole(&repository, "pinned").await.len(), 3);
+    assert_eq!(assert_restorable(&repository, "pinned").await.len(), 3);
     assert_eq!(
-        unpin(&repository, &line(), "i1", true).await.expect("lists"),
+        unpin(&repository, &incarnation(), "i1", true).await.expect("lists"),
         0,
         "no hold"
     );
-    assert_eq!(unpin(&repository, &line(), "i1", false).await.expect("lists"), 1);
-    let again = run(&repository, later(7)).await.expect("marks");
+    assert_eq!(unpin(&repository, &incarnation(), "i1", false).await.expect("lists"), 1);
+    let again = run(&repository, days_from_now(7)).await.expect("marks");
     assert_eq!(again.deleted.backups, [""; 0], "a new grace begins");
-    run(&repository, later(9)).await.expect("sweeps");
-    assert_eq!(check_whole(&repository, "swept").await.len(), 1);
-    assert!(pin(&repository, &line(), &mine).await.is_err(), "it is gone");
+    run(&repository, days_from_now(9)).await.expect("sweeps");
+    assert_eq!(assert_restorable(&repository, "swept").await.len(), 1);
+    assert!(pin(&repository, &incarnation(), &new_pin).await.is_err(), "it is gone");
 }
 
 #[tokio::test]
-async fn what_a_drill_has_proven_stays_and_what_it_has_not_does_not() {
-    let inner = base().await;
+async fn keeps_only_backups_with_successful_drills() {
+    let inner = populated_store().await;
     let repository = open(&inner).await;
     for (id, backup, succeeded) in [("d1", "i1", true), ("d2", "f2", false)] {
         let evidence = serde_json::json!({
             "id": id, "node": "n2", "succeeded": succeeded, "backup": backup, "began_unix_ms": 7, "timeline": 1,
         });
         repository
-            .create_json(format!("{}/drills/{id}", line()), Kind::Mark, id, &evidence)
+            .create_json(format!("{}/drills/{id}", incarnation()), Kind::Mark, id, &evidence)
             .await
             .expect("is written");
     }
-    run(&repository, later(3)).await.expect("marks");
-    run(&repository, later(5)).await.expect("sweeps");
-    let left = check_whole(&repository, "proven").await;
-    assert_eq!(left, ["f1", "f3", "i1"].map(str::to_owned).into());
+    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(5)).await.expect("sweeps");
+    let remaining = assert_restorable(&repository, "proven").await;
+    assert_eq!(remaining, ["f1", "f3", "i1"].map(str::to_owned).into());
 }
 
 #[tokio::test]
-async fn expiry_killed_at_any_call_leaves_all_that_is_catalogued_whole_and_is_gone_on_with() {
-    let base = base().await;
+async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
+    let base = populated_store().await;
     let clean = forked(&base);
     let repository = open(&clean).await;
-    run(&repository, later(3)).await.expect("marks");
-    run(&repository, later(5)).await.expect("sweeps");
-    let expected = shape(&clean).await;
-    let mut broken_off = 0;
+    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(5)).await.expect("sweeps");
+    let expected = normalized_keys(&clean).await;
+    let mut crashes = 0;
     for effect in [false, true] {
         for calls in 1.. {
             let inner = forked(&base);
             // Allow for the calls that opening the repository makes.
-            let faulty = FaultyStore::broken_after(&inner, calls + 10, effect);
-            let victim = Repository::over(faulty).await.expect("opens");
-            let marking = run(&victim, later(3)).await;
+            let faulty = FaultyStore::crashing_after(&inner, calls + 10, effect);
+            let victim = Repository::from_store(faulty).await.expect("opens");
+            let marking = run(&victim, days_from_now(3)).await;
             let sweeping = match &marking {
-                Ok(_) => run(&victim, later(5)).await.map(drop),
+                Ok(_) => run(&victim, days_from_now(5)).await.map(drop),
                 Err(_) => Err(Error::Refused {
                     name: String::new(),
                     why: String::new(),
                 }),
             };
-            let what = format!("killed at call {calls}, effect {effect}");
+            let case = format!("killed at call {calls}, effect {effect}");
             let repository = open(&inner).await;
-            let left = check_whole(&repository, &what).await;
-            assert!(left.contains("f3"), "{what}");
+            let remaining = assert_restorable(&repository, &case).await;
+            assert!(remaining.contains("f3"), "{case}");
             if marking.is_err() {
-                assert_eq!(left.len(), 4, "{what}: gone without its grace");
+                assert_eq!(remaining.len(), 4, "{case}: gone without its grace");
             }
-            run(&repository, later(5)).await.expect("goes on");
-            check_whole(&repository, &what).await;
-            run(&repository, later(7)).await.expect("goes on");
-            check_whole(&repository, &what).await;
-            assert_eq!(shape(&inner).await, expected, "{what}");
+            run(&repository, days_from_now(5)).await.expect("goes on");
+            assert_restorable(&repository, &case).await;
+            run(&repository, days_from_now(7)).await.expect("goes on");
+            assert_restorable(&repository, &case).await;
+            assert_eq!(normalized_keys(&inner).await, expected, "{case}");
             if sweeping.is_ok() {
                 break;
             }
-            broken_off += 1;
+            crashes += 1;
         }
     }
-    assert!(broken_off > 100, "only {broken_off} crash points");
+    assert!(crashes > 100, "only {crashes} crash points");
 }
 
 #[tokio::test]
-async fn two_runs_at_once_do_no_more_than_one() {
-    let base = base().await;
+async fn concurrent_runs_equal_one_run() {
+    let base = populated_store().await;
     let clean = forked(&base);
     let repository = open(&clean).await;
-    run(&repository, later(3)).await.expect("marks");
-    run(&repository, later(5)).await.expect("sweeps");
-    let expected = shape(&clean).await;
+    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(5)).await.expect("sweeps");
+    let expected = normalized_keys(&clean).await;
     for seed in 0..60 {
         let inner = forked(&base);
-        let one = Repository::over(FaultyStore::shuffled(&inner, 2 * seed))
+        let one = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
             .await
             .expect("opens");
-        let two = Repository::over(FaultyStore::shuffled(&inner, 2 * seed + 77_777))
+        let two = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 77_777))
             .await
             .expect("opens");
         for day in [3, 5] {
-            let (a, b) = tokio::join!(run(&one, later(day)), run(&two, later(day)));
+            let (a, b) = tokio::join!(run(&one, days_from_now(day)), run(&two, days_from_now(day)));
             a.expect("runs");
             b.expect("runs");
-            check_whole(&one, &format!("seed {seed} day {day}")).await;
+            assert_restorable(&one, &format!("seed {seed} day {day}")).await;
         }
-        run(&one, later(7)).await.expect("cleans up");
-        assert_eq!(shape(&inner).await, expected, "seed {seed}");
+        run(&one, days_from_now(7)).await.expect("cleans up");
+        assert_eq!(normalized_keys(&inner).await, expected, "seed {seed}");
     }
 }
 
 #[tokio::test]
-async fn a_pin_that_was_granted_holds_however_it_meets_the_sweep() {
-    let base = base().await;
-    run(&open(&base).await, later(3)).await.expect("marks");
+async fn accepted_pin_survives_concurrent_sweep() {
+    let base = populated_store().await;
+    run(&open(&base).await, days_from_now(3)).await.expect("marks");
     let (mut granted, mut refused) = (0, 0);
     for seed in 0..120 {
         let inner = forked(&base);
-        let sweeper = Repository::over(FaultyStore::shuffled(&inner, 2 * seed))
+        let sweeper = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
             .await
             .expect("opens");
-        let person = Repository::over(FaultyStore::shuffled(&inner, 2 * seed + 99_999))
+        let pinner = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 99_999))
             .await
             .expect("opens");
-        let mine = Pin {
+        let new_pin = Pin {
             backup: "f2".to_owned(),
             until_ms: None,
             hold: seed % 2 == 0,
@@ -357,21 +357,21 @@ async fn a_pin_that_was_granted_holds_however_it_meets_the_sweep() {
             for _ in 0..seed * 6 {
                 tokio::task::yield_now().await;
             }
-            pin(&person, &line(), &mine).await
+            pin(&pinner, &incarnation(), &new_pin).await
         };
-        let (swept, pinned) = tokio::join!(run(&sweeper, later(5)), pinning);
+        let (swept, pinned) = tokio::join!(run(&sweeper, days_from_now(5)), pinning);
         swept.expect("runs");
-        let what = format!("seed {seed}: {pinned:?}");
-        let left = check_whole(&person, &what).await;
+        let case = format!("seed {seed}: {pinned:?}");
+        let remaining = assert_restorable(&pinner, &case).await;
         if pinned.is_ok() {
             granted += 1;
-            assert!(left.contains("f2"), "{what}");
-            run(&person, later(8)).await.expect("runs");
-            run(&person, later(10)).await.expect("runs");
-            assert!(check_whole(&person, &what).await.contains("f2"), "{what}");
+            assert!(remaining.contains("f2"), "{case}");
+            run(&pinner, days_from_now(8)).await.expect("runs");
+            run(&pinner, days_from_now(10)).await.expect("runs");
+            assert!(assert_restorable(&pinner, &case).await.contains("f2"), "{case}");
         } else {
             refused += 1;
-            assert_eq!(pins(&person, &line()).await.expect("lists"), [], "{what}");
+            assert_eq!(pins(&pinner, &incarnation()).await.expect("lists"), [], "{case}");
         }
     }
     assert!(
@@ -381,16 +381,16 @@ async fn a_pin_that_was_granted_holds_however_it_meets_the_sweep() {
 }
 
 #[tokio::test]
-async fn an_increment_that_was_finished_has_all_that_it_is_an_increment_of() {
-    let base = base().await;
-    run(&open(&base).await, later(3)).await.expect("marks");
+async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
+    let base = populated_store().await;
+    run(&open(&base).await, days_from_now(3)).await.expect("marks");
     let (mut finished, mut refused) = (0, 0);
     for seed in 0..120 {
         let inner = forked(&base);
-        let sweeper = Repository::over(FaultyStore::shuffled(&inner, 2 * seed))
+        let sweeper = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
             .await
             .expect("opens");
-        let writer = Repository::over(FaultyStore::shuffled(&inner, 2 * seed + 55_555))
+        let writer = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 55_555))
             .await
             .expect("opens");
         let writing = async {
@@ -409,22 +409,22 @@ async fn an_increment_that_was_finished_has_all_that_it_is_an_increment_of() {
             {
                 tokio::task::yield_now().await;
             }
-            run(&sweeper, later(5)).await
+            run(&sweeper, days_from_now(5)).await
         };
         let (swept, written) = tokio::join!(sweeping, writing);
         swept.expect("runs");
-        let what = format!("seed {seed}: {written:?}");
-        let all = backups(&writer, &line()).await.expect("lists");
+        let case = format!("seed {seed}: {written:?}");
+        let all = backups(&writer, &incarnation()).await.expect("lists");
         for entry in &all {
             assert!(
-                crate::catalogue::chain(&all, &entry.id).is_some(),
-                "{what}: {}",
+                crate::backup_metadata::chain(&all, &entry.id).is_some(),
+                "{case}: {}",
                 entry.id
             );
         }
-        let there = all.iter().any(|entry| entry.id == "late");
-        assert_eq!(there, written.is_ok(), "{what}");
-        if there {
+        let present = all.iter().any(|entry| entry.id == "late");
+        assert_eq!(present, written.is_ok(), "{case}");
+        if present {
             finished += 1;
         } else {
             refused += 1;
@@ -437,21 +437,21 @@ async fn an_increment_that_was_finished_has_all_that_it_is_an_increment_of() {
 }
 
 #[tokio::test]
-async fn a_backup_that_was_taken_for_given_up_is_not_finished_without_its_content() {
-    let inner = base().await;
+async fn backup_deleted_as_abandoned_cannot_finish() {
+    let inner = populated_store().await;
     let repository = open(&inner).await;
-    let facts = BackupFacts {
+    let identity = BackupIdentity {
         id: "slow".to_owned(),
-        line: line(),
+        incarnation: incarnation(),
         system_id: SystemId(1),
         node: "n1".to_owned(),
         from_standby: true,
         server_version: 180_000,
         segment_bytes: MIB,
-        begun_ms: later(0),
+        begun_ms: days_from_now(0),
         parent: None,
     };
-    let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), facts)
+    let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), identity)
         .await
         .expect("begins");
     let long = [
@@ -464,48 +464,48 @@ async fn a_backup_that_was_taken_for_given_up_is_not_finished_without_its_conten
     while !keys(&inner).await.iter().any(|key| key.contains("slow/parts")) {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    run(&repository, later(3)).await.expect("marks");
-    run(&repository, later(5)).await.expect("sweeps");
+    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(5)).await.expect("sweeps");
     assert!(
         !keys(&inner).await.iter().any(|key| key.contains("slow")),
         "the abandoned backup was deleted"
     );
-    let late = writer.finish(later(5)).await;
+    let late = writer.finish(days_from_now(5)).await;
     assert!(late.is_err(), "{late:?}");
-    let left = backups(&repository, &line()).await.expect("lists");
-    assert!(!left.iter().any(|entry| entry.id == "slow"));
+    let remaining = backups(&repository, &incarnation()).await.expect("lists");
+    assert!(!remaining.iter().any(|entry| entry.id == "slow"));
 }
 
 #[tokio::test]
-async fn a_backup_that_is_being_made_is_left_alone_however_long_it_takes() {
-    let inner = base().await;
+async fn running_backup_is_never_expired() {
+    let inner = populated_store().await;
     let repository = open(&inner).await;
-    let goes = |busy: &'static [&'static str]| {
+    let expiring = |busy: &'static [&'static str]| {
         let (repository, busy) = (
             repository.clone(),
             busy.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(),
         );
         async move {
             // The store's clock dates all objects to now, so use a time in the distant future.
-            let seen = expire(&repository, &line(), &policy(0), i64::MAX / 2, &busy, true).await;
+            let seen = expire(&repository, &incarnation(), &policy(0), i64::MAX / 2, &busy, true).await;
             let going = seen.expect("previews").going.into_iter();
             going.map(|going| going.backup).collect::<Vec<String>>()
         }
     };
-    assert_eq!(goes(&[]).await, ["f1", "i1", "f2", "debris"]);
+    assert_eq!(expiring(&[]).await, ["f1", "i1", "f2", "debris"]);
     assert_eq!(
-        goes(&["debris"]).await,
+        expiring(&["debris"]).await,
         ["f1", "i1", "f2"],
         "nothing but parts so far"
     );
     assert_eq!(
-        goes(&["i1"]).await,
+        expiring(&["i1"]).await,
         ["f2", "debris"],
         "a backup that awaits its WAL keeps its parent too"
     );
     expire(
         &repository,
-        &line(),
+        &incarnation(),
         &policy(0),
         i64::MAX / 2,
         &["f2".to_owned(), "debris".to_owned()],
@@ -514,17 +514,17 @@ async fn a_backup_that_is_being_made_is_left_alone_however_long_it_takes() {
     .await
     .expect("goes");
     assert_eq!(
-        check_whole(&repository, "busy").await,
+        assert_restorable(&repository, "busy").await,
         BTreeSet::from(["f2".to_owned(), "f3".to_owned()])
     );
-    assert!(keys(&inner).await.contains(&line().part("debris", 0)));
+    assert!(keys(&inner).await.contains(&incarnation().part("debris", 0)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_pins_do_not_stop_it_and_a_store_that_is_too_slow_is_told() {
-    let inner = base().await;
+async fn tolerates_many_pins_and_reports_slow_store() {
+    let inner = populated_store().await;
     let repository = open(&inner).await;
-    run(&repository, later(3)).await.expect("marks");
+    run(&repository, days_from_now(3)).await.expect("marks");
     for _ in 0..100 {
         let kept = Pin {
             backup: "f3".to_owned(),
@@ -533,25 +533,25 @@ async fn many_pins_do_not_stop_it_and_a_store_that_is_too_slow_is_told() {
             reason: String::new(),
             at_ms: 1,
         };
-        pin(&repository, &line(), &kept).await.expect("is pinned");
+        pin(&repository, &incarnation(), &kept).await.expect("is pinned");
     }
     // Reading the pins sequentially would exceed the time limit of the check.
-    for (each, goes) in [(Duration::from_secs(1), true), (Duration::from_secs(10), false)] {
+    for (latency, is_deleted) in [(Duration::from_secs(1), true), (Duration::from_secs(10), false)] {
         let inner = forked(&inner);
-        let slow = Repository::over(FaultyStore::slow(&inner, each, Duration::ZERO))
+        let slow = Repository::from_store(FaultyStore::slow(&inner, latency, Duration::ZERO))
             .await
             .expect("opens");
-        let done = run(&slow, later(5)).await.expect("runs");
+        let done = run(&slow, days_from_now(5)).await.expect("runs");
         let gone = done.deleted.backups.contains(&"f2".to_owned());
         assert_eq!(
             (gone, done.put_off.is_empty()),
-            (goes, goes),
-            "{each:?}: {done:?}"
+            (is_deleted, is_deleted),
+            "{latency:?}: {done:?}"
         );
-        let told = done
+        let is_explained = done
             .put_off
             .first()
             .is_none_or(|one| one.why.contains("the storage is slow"));
-        assert!(told, "{:?}", done.put_off);
+        assert!(is_explained, "{:?}", done.put_off);
     }
 }

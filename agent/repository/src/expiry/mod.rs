@@ -17,8 +17,8 @@
 //! This module creates only markers. It deletes only what the policy has expired, obsolete pins, the leftovers of
 //! abandoned backups, and the objects that `auxiliary_objects` selects.
 
-mod beside;
-mod seen;
+mod auxiliary_objects;
+mod snapshot;
 mod sweep;
 mod wal;
 
@@ -27,20 +27,20 @@ mod faults_tests;
 #[cfg(test)]
 mod listing_tests;
 
-pub use beside::{Leaving, Sort};
+pub use auxiliary_objects::{ExpiringItem, AuxiliaryKind};
 pub(crate) use wal::expired as expired_wal;
 
 use crate::error::Error;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::retention::{Policy, Verdict, Window};
-use beside::Beside;
-use seen::Seen;
+use crate::retention::{RetentionPolicy, RetentionDecision, RestoreWindow};
+use auxiliary_objects::AuxiliaryObjects;
+use snapshot::RetentionSnapshot;
 use serde::{Deserialize, Serialize};
 use sweep::Sweeper;
 
 /// An unfinished backup counts as abandoned if it has not been written to for this long.
-const GIVEN_UP_MS: i64 = 2 * 86_400_000;
+const ABANDONED_BACKUP_MS: i64 = 2 * 86_400_000;
 
 /// Marks a backup for deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub(crate) struct Tombstone {
 
 /// A backup that is to be deleted, and when.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Going {
+pub struct ExpiringBackup {
     pub backup: String,
     /// False for the leftovers of an abandoned backup.
     pub finished: bool,
@@ -65,17 +65,17 @@ pub struct Going {
 
 /// A backup whose deletion was due but was deferred.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct PutOff {
+pub struct DeferredDeletion {
     pub backup: String,
     pub why: String,
 }
 
 /// The objects that one run deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Deleted {
+pub struct DeletionSummary {
     pub backups: Vec<String>,
     pub segments: u64,
-    /// The number of auxiliary items deleted; see [`Leaving`].
+    /// The number of auxiliary items deleted; see [`ExpiringItem`].
     pub beside: u64,
     pub objects: u64,
     pub stored_bytes: u64,
@@ -83,150 +83,150 @@ pub struct Deleted {
 
 /// The result of a retention run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Expiry {
-    pub verdict: Verdict,
+pub struct ExpiryReport {
+    pub verdict: RetentionDecision,
     /// The backups to delete, in their state before this run.
-    pub going: Vec<Going>,
+    pub going: Vec<ExpiringBackup>,
     /// The stored size of the expired WAL.
     pub wal_bytes: u64,
     /// The auxiliary items to delete, in their state before this run.
-    pub beside: Vec<Leaving>,
-    pub deleted: Deleted,
+    pub beside: Vec<ExpiringItem>,
+    pub deleted: DeletionSummary,
     /// The due deletions that were deferred.
-    pub put_off: Vec<PutOff>,
+    pub put_off: Vec<DeferredDeletion>,
     /// The backups that were marked earlier but are now retained.
     pub rescued: Vec<String>,
-    /// The restore windows before this run. Only [`expire_telling`] determines them.
-    pub before: Option<Vec<Window>>,
+    /// The restore windows before this run. Only [`expire_with_progress`] determines them.
+    pub before: Option<Vec<RestoreWindow>>,
     /// The restore windows after all expired objects have been deleted.
-    pub after: Option<Vec<Window>>,
+    pub after: Option<Vec<RestoreWindow>>,
 }
 
-/// Applies `policy` to an incarnation: marks expired objects, and deletes those that are due. With `preview`, changes
-/// nothing. `busy` lists the backups that the cluster reports as running. Any other unfinished backup counts as
+/// Applies `policy` to an incarnation: marks expired objects, and deletes those that are due. With `dry_run`, changes
+/// nothing. `running_backups` lists the backups that the cluster reports as running. Any other unfinished backup counts as
 /// abandoned after two days without a write.
 ///
 /// # Errors
 /// Fails if the store is unavailable or backup metadata is damaged. The next run resumes.
 pub async fn expire(
     repository: &Repository,
-    line: &Line,
-    policy: &Policy,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
     now_ms: i64,
-    busy: &[String],
-    preview: bool,
-) -> Result<Expiry, Error> {
-    expire_until_done(repository, line, policy, now_ms, busy, preview, None).await
+    running_backups: &[String],
+    dry_run: bool,
+) -> Result<ExpiryReport, Error> {
+    expire_until_done(repository, incarnation, policy, now_ms, running_backups, dry_run, None).await
 }
 
 /// Like [`expire`], but reports the number of deleted objects as it proceeds, and lists all WAL to compute the restore
 /// windows.
-pub async fn expire_telling(
+pub async fn expire_with_progress(
     repository: &Repository,
-    line: &Line,
-    policy: &Policy,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
     now_ms: i64,
-    busy: &[String],
-    preview: bool,
-    tell: &(dyn Fn(u64) + Sync),
-) -> Result<Expiry, Error> {
-    expire_until_done(repository, line, policy, now_ms, busy, preview, Some(tell)).await
+    running_backups: &[String],
+    dry_run: bool,
+    progress: &(dyn Fn(u64) + Sync),
+) -> Result<ExpiryReport, Error> {
+    expire_until_done(repository, incarnation, policy, now_ms, running_backups, dry_run, Some(progress)).await
 }
 
 async fn expire_until_done(
     repository: &Repository,
-    line: &Line,
-    policy: &Policy,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
     now_ms: i64,
-    busy: &[String],
-    preview: bool,
-    tell: Option<&(dyn Fn(u64) + Sync)>,
-) -> Result<Expiry, Error> {
-    let run = || expire_once(repository, line, policy, now_ms, busy, preview, tell);
+    running_backups: &[String],
+    dry_run: bool,
+    progress: Option<&(dyn Fn(u64) + Sync)>,
+) -> Result<ExpiryReport, Error> {
+    let run = || expire_once(repository, incarnation, policy, now_ms, running_backups, dry_run, progress);
     let mut outcome = run().await;
     while let Err(error) = &outcome
         && error.is_full()
-        && repository.give_room().await?
+        && repository.release_ballast_file().await?
     {
         outcome = run().await;
     }
-    if !preview {
-        repository.keep_room().await;
+    if !dry_run {
+        repository.refill_ballast().await;
     }
     outcome
 }
 
 async fn expire_once(
     repository: &Repository,
-    line: &Line,
-    policy: &Policy,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
     now_ms: i64,
-    busy: &[String],
-    preview: bool,
-    tell: Option<&(dyn Fn(u64) + Sync)>,
-) -> Result<Expiry, Error> {
-    let (seen, verdict) = Seen::judge(repository, line, busy, policy, now_ms).await?;
-    let (before, after) = match tell {
-        Some(_) => Some(seen.windows(repository, line, &verdict).await?).unzip(),
+    running_backups: &[String],
+    dry_run: bool,
+    progress: Option<&(dyn Fn(u64) + Sync)>,
+) -> Result<ExpiryReport, Error> {
+    let (snapshot, decision) = RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
+    let (before, after) = match progress {
+        Some(_) => Some(snapshot.windows(repository, incarnation, &decision).await?).unzip(),
         None => (None, None),
     };
-    let beside = Beside::look(repository, line).await?;
-    let mut expiry = Expiry {
-        beside: beside.leaving(line, &seen, policy, now_ms),
-        going: going(&seen, &verdict, policy, now_ms),
-        wal_bytes: verdict.wal.iter().map(|doomed| doomed.stored_bytes).sum(),
-        deleted: Deleted::default(),
+    let auxiliary = AuxiliaryObjects::load(repository, incarnation).await?;
+    let mut expiry = ExpiryReport {
+        beside: auxiliary.expiring(incarnation, &snapshot, policy, now_ms),
+        going: expiring_backups(&snapshot, &decision, policy, now_ms),
+        wal_bytes: decision.wal.iter().map(|range| range.stored_bytes).sum(),
+        deleted: DeletionSummary::default(),
         put_off: Vec::new(),
-        rescued: seen.rescued(&verdict, now_ms),
+        rescued: snapshot.rescued(&decision, now_ms),
         before,
         after,
-        verdict,
+        verdict: decision,
     };
-    if preview {
+    if dry_run {
         return Ok(expiry);
     }
     let mut sweeper = Sweeper {
         repository,
-        line,
+        incarnation,
         policy,
         now_ms,
-        deleted: Deleted::default(),
-        put_off: Vec::new(),
-        tell: tell.unwrap_or(&|_| {}),
+        deleted: DeletionSummary::default(),
+        deferred: Vec::new(),
+        progress: progress.unwrap_or(&|_| {}),
     };
-    sweeper.finish_what_was_broken_off(&seen, &expiry.rescued).await?;
-    sweeper.mark(&seen, &expiry).await?;
-    sweeper.sweep_backups(&seen, &expiry.going).await?;
+    sweeper.resume_interrupted_deletions(&snapshot, &expiry.rescued).await?;
+    sweeper.mark(&snapshot, &expiry).await?;
+    sweeper.sweep_backups(&snapshot, &expiry.going).await?;
     // Evaluate the policy again, so that WAL retention is based on the backups that exist now.
-    let (seen, verdict) = Seen::judge(repository, line, busy, policy, now_ms).await?;
-    wal::mark_and_sweep(&mut sweeper, &seen, &verdict).await?;
-    beside.mark_and_sweep(&mut sweeper, &expiry.beside).await?;
+    let (snapshot, decision) = RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
+    wal::mark_and_sweep(&mut sweeper, &snapshot, &decision).await?;
+    auxiliary.mark_and_sweep(&mut sweeper, &expiry.beside).await?;
     expiry.deleted = sweeper.deleted;
-    expiry.put_off = sweeper.put_off;
+    expiry.put_off = sweeper.deferred;
     Ok(expiry)
 }
 
 /// Returns when each marked backup may be deleted, in Unix milliseconds.
-pub async fn marked(
+pub async fn deletion_due_times(
     repository: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
 ) -> Result<std::collections::BTreeMap<String, i64>, Error> {
-    let stones: Vec<(String, Tombstone)> = repository.read_all(&line.tombstones()).await?;
-    Ok(stones
+    let tombstones: Vec<(String, Tombstone)> = repository.read_all(&incarnation.tombstones()).await?;
+    Ok(tombstones
         .into_iter()
-        .map(|(_, stone)| (stone.backup, stone.due_ms))
+        .map(|(_, tombstone)| (tombstone.backup, tombstone.due_ms))
         .collect())
 }
 
-fn going(seen: &Seen, verdict: &Verdict, policy: &Policy, now_ms: i64) -> Vec<Going> {
-    let when = |id: &str| {
-        let stone = seen.tombstones.get(id);
-        let due = stone.map_or(now_ms.saturating_add(policy.grace.ms), |stone| stone.due_ms);
-        (stone.map(|stone| stone.marked_ms), due)
+fn expiring_backups(snapshot: &RetentionSnapshot, decision: &RetentionDecision, policy: &RetentionPolicy, now_ms: i64) -> Vec<ExpiringBackup> {
+    let mark_times = |id: &str| {
+        let tombstone = snapshot.tombstones.get(id);
+        let due = tombstone.map_or(now_ms.saturating_add(policy.grace.ms), |tombstone| tombstone.due_ms);
+        (tombstone.map(|tombstone| tombstone.marked_ms), due)
     };
-    let finished = verdict.expired.iter().map(|expired| {
-        let (marked_ms, due_ms) = when(&expired.backup);
-        Going {
+    let finished = decision.expired.iter().map(|expired| {
+        let (marked_ms, due_ms) = mark_times(&expired.backup);
+        ExpiringBackup {
             backup: expired.backup.clone(),
             finished: true,
             stored_bytes: expired.stored_bytes,
@@ -234,9 +234,9 @@ fn going(seen: &Seen, verdict: &Verdict, policy: &Policy, now_ms: i64) -> Vec<Go
             due_ms,
         }
     });
-    let given_up = seen.given_up(now_ms).map(|(id, stored_bytes)| {
-        let (marked_ms, due_ms) = when(id);
-        Going {
+    let abandoned = snapshot.abandoned(now_ms).map(|(id, stored_bytes)| {
+        let (marked_ms, due_ms) = mark_times(id);
+        ExpiringBackup {
             backup: id.clone(),
             finished: false,
             stored_bytes,
@@ -244,5 +244,5 @@ fn going(seen: &Seen, verdict: &Verdict, policy: &Policy, now_ms: i64) -> Vec<Go
             due_ms,
         }
     });
-    finished.chain(given_up).collect()
+    finished.chain(abandoned).collect()
 }

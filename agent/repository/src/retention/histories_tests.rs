@@ -2,32 +2,32 @@
 //! restorable, and so must every reported restore window.
 
 use super::*;
-use crate::catalogue::tests::entry;
-use crate::catalogue::{Catalogue, complete};
+use crate::backup_metadata::tests::entry;
+use crate::backup_metadata::{BackupMetadata, complete_backups};
 use crate::inventory::tests::MIB;
-use crate::inventory::{Inventory, Span};
-use crate::marks::{Pin, Proof};
-use crate::plan::{Target, plan};
+use crate::inventory::{Inventory, SegmentRange};
+use crate::pins::{Pin, DrillProof};
+use crate::restore_plan::{RecoveryTarget, plan};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use std::collections::{BTreeMap, BTreeSet};
 
 const HOUR: i64 = 3_600_000;
 
 /// A deterministic random number generator (SplitMix64).
-pub(crate) struct Dice(u64);
+pub(crate) struct SeededRng(u64);
 
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Dice {
-        Dice(seed)
+impl SeededRng {
+    pub(crate) fn new(seed: u64) -> SeededRng {
+        SeededRng(seed)
     }
 
-    /// Returns a number from 0 to `below` - 1.
-    pub(crate) fn roll(&mut self, below: u64) -> u64 {
+    /// Returns a number from 0 to `bound` - 1.
+    pub(crate) fn roll(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % below.max(1)
+        (z ^ (z >> 31)) % bound.max(1)
     }
 
     pub(crate) fn one_in(&mut self, count: u64) -> bool {
@@ -35,8 +35,8 @@ impl Dice {
     }
 }
 
-struct World {
-    dice: Dice,
+struct SimulatedCluster {
+    rng: SeededRng,
     now_ms: i64,
     timeline: TimelineId,
     /// The number of the segment being written.
@@ -44,16 +44,16 @@ struct World {
     newest_timeline: u32,
     inventory: Inventory,
     /// When each segment was completed. It is archived later, or never.
-    full_ms: BTreeMap<(TimelineId, u64), i64>,
-    backups: Vec<Catalogue>,
+    completed_ms: BTreeMap<(TimelineId, u64), i64>,
+    backups: Vec<BackupMetadata>,
     pins: Vec<Pin>,
-    proofs: Vec<Proof>,
+    proofs: Vec<DrillProof>,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
-        World {
-            dice: Dice::new(seed),
+impl SimulatedCluster {
+    fn new(seed: u64) -> SimulatedCluster {
+        SimulatedCluster {
+            rng: SeededRng::new(seed),
             now_ms: 1_000 * HOUR,
             timeline: TimelineId(1),
             number: 1,
@@ -62,21 +62,21 @@ impl World {
                 segment_bytes: MIB,
                 ..Inventory::default()
             },
-            full_ms: BTreeMap::new(),
+            completed_ms: BTreeMap::new(),
             backups: Vec::new(),
             pins: Vec::new(),
             proofs: Vec::new(),
         }
     }
 
-    fn live(&mut self) {
-        for _ in 0..40 + self.dice.roll(120) {
-            self.now_ms += i64::try_from(self.dice.roll(10)).expect("small") * HOUR;
-            match self.dice.roll(20) {
+    fn run_random_history(&mut self) {
+        for _ in 0..40 + self.rng.roll(120) {
+            self.now_ms += i64::try_from(self.rng.roll(10)).expect("small") * HOUR;
+            match self.rng.roll(20) {
                 0..=3 => self.back_up(),
                 4 => self.fail_over(),
-                5 if self.dice.one_in(3) => self.recover_to_a_point(),
-                6 if self.dice.one_in(2) => self.pin_or_prove(),
+                5 if self.rng.one_in(3) => self.recover_to_a_point(),
+                6 if self.rng.one_in(2) => self.pin_or_prove(),
                 _ => self.fill_a_segment(),
             }
         }
@@ -87,14 +87,14 @@ impl World {
 
     fn fill_a_segment(&mut self) {
         let at = (self.timeline, self.number);
-        self.full_ms.insert(at, self.now_ms);
-        if !self.dice.one_in(40) {
-            let late = if self.dice.one_in(20) {
-                self.dice.roll(30)
+        self.completed_ms.insert(at, self.now_ms);
+        if !self.rng.one_in(40) {
+            let delay_hours = if self.rng.one_in(20) {
+                self.rng.roll(30)
             } else {
                 0
             };
-            let stored = self.now_ms + i64::try_from(late).expect("small") * HOUR;
+            let stored = self.now_ms + i64::try_from(delay_hours).expect("small") * HOUR;
             self.inventory.segments.entry(at.0).or_default().insert(at.1);
             self.inventory.written_ms.insert(at, stored);
         }
@@ -105,25 +105,25 @@ impl World {
     fn back_up(&mut self) {
         let begun_ms = self.now_ms;
         let start = self.number * MIB + 40;
-        for _ in 0..self.dice.roll(3) {
+        for _ in 0..self.rng.roll(3) {
             self.fill_a_segment();
         }
         self.now_ms += HOUR / 4;
         let stop = self.number * MIB + 400;
         let id = format!("b{:03}", self.backups.len());
-        let mut made = entry(&id, self.timeline.0, start, stop, self.now_ms);
-        made.begun_ms = begun_ms;
+        let mut backup = entry(&id, self.timeline.0, start, stop, self.now_ms);
+        backup.begun_ms = begun_ms;
         let inventory = &self.inventory;
-        let before: Vec<&Catalogue> = self
+        let before: Vec<&BackupMetadata> = self
             .backups
             .iter()
-            .filter(|entry| entry.reaches(inventory, self.timeline) && entry.stop < made.start)
+            .filter(|entry| entry.can_reach(inventory, self.timeline) && entry.stop < backup.start)
             .collect();
-        if !before.is_empty() && !self.dice.one_in(3) {
+        if !before.is_empty() && !self.rng.one_in(3) {
             let newest = before[before.len() - 1].id.clone();
-            made.parent = Some(newest);
+            backup.parent = Some(newest);
         }
-        self.backups.push(made);
+        self.backups.push(backup);
     }
 
     fn fail_over(&mut self) {
@@ -131,9 +131,9 @@ impl World {
     }
 
     fn recover_to_a_point(&mut self) {
-        let known: Vec<(TimelineId, u64)> = self.full_ms.keys().copied().collect();
+        let known: Vec<(TimelineId, u64)> = self.completed_ms.keys().copied().collect();
         if !known.is_empty() {
-            let (timeline, number) = known[self.dice.roll(known.len() as u64) as usize];
+            let (timeline, number) = known[self.rng.roll(known.len() as u64) as usize];
             // The recovery may have targeted a timeline that begins after its end.
             let later = self.inventory.histories.values();
             let later = later.filter(|later| {
@@ -141,9 +141,9 @@ impl World {
                     .end_of(timeline)
                     .is_some_and(|end| number * MIB + 500 < end.0)
             });
-            let told: Vec<TimelineId> = later.map(|later| later.timeline).chain([timeline]).collect();
-            let told = told[self.dice.roll(told.len() as u64) as usize];
-            self.begin_timeline(told, number);
+            let recovery_timeline: Vec<TimelineId> = later.map(|later| later.timeline).chain([timeline]).collect();
+            let recovery_timeline = recovery_timeline[self.rng.roll(recovery_timeline.len() as u64) as usize];
+            self.begin_timeline(recovery_timeline, number);
         }
     }
 
@@ -169,12 +169,12 @@ impl World {
         if self.backups.is_empty() {
             return;
         }
-        let backup = self.backups[self.dice.roll(self.backups.len() as u64) as usize]
+        let backup = self.backups[self.rng.roll(self.backups.len() as u64) as usize]
             .id
             .clone();
-        if self.dice.one_in(2) {
+        if self.rng.one_in(2) {
             let at_ms = self.now_ms;
-            self.proofs.push(Proof {
+            self.proofs.push(DrillProof {
                 backup,
                 at_ms,
                 node: String::new(),
@@ -182,73 +182,73 @@ impl World {
         } else {
             self.pins.push(Pin {
                 backup,
-                until_ms: self.dice.one_in(2).then_some(self.now_ms + 50 * HOUR),
-                hold: self.dice.one_in(4),
+                until_ms: self.rng.one_in(2).then_some(self.now_ms + 50 * HOUR),
+                hold: self.rng.one_in(4),
                 reason: String::new(),
                 at_ms: self.now_ms,
             });
         }
     }
 
-    fn policy(&mut self) -> Policy {
+    fn policy(&mut self) -> RetentionPolicy {
         let mut maybe = |most: u64| {
-            let count = u32::try_from(self.dice.roll(most)).expect("small");
-            if self.dice.one_in(2) { count } else { 0 }
+            let count = u32::try_from(self.rng.roll(most)).expect("small");
+            if self.rng.one_in(2) { count } else { 0 }
         };
         let (daily, weekly, monthly, yearly) = (maybe(5), maybe(4), maybe(3), maybe(2));
-        Policy {
+        RetentionPolicy {
             last: self
-                .dice
+                .rng
                 .one_in(2)
-                .then(|| 1 + u32::try_from(self.dice.roll(4)).expect("small")),
-            within: self.dice.one_in(2).then(|| Age {
-                ms: i64::try_from(self.dice.roll(400)).expect("small") * HOUR,
+                .then(|| 1 + u32::try_from(self.rng.roll(4)).expect("small")),
+            within: self.rng.one_in(2).then(|| RetentionPeriod {
+                ms: i64::try_from(self.rng.roll(400)).expect("small") * HOUR,
             }),
             daily,
             weekly,
             monthly,
             yearly,
-            ..Policy::default()
+            ..RetentionPolicy::default()
         }
     }
 
-    fn decide(&self, policy: &Policy) -> Verdict {
+    fn decide(&self, policy: &RetentionPolicy) -> RetentionDecision {
         decide(
             policy,
-            &Facts {
+            &RetentionInput {
                 successors: &[],
                 backups: &self.backups,
                 inventory: &self.inventory,
                 pins: &self.pins,
                 proofs: &self.proofs,
-                busy: &[],
+                running_backups: &[],
                 now_ms: self.now_ms,
             },
         )
     }
 
     /// Returns the backups and WAL that remain after the decision is executed.
-    fn without(&self, verdict: &Verdict) -> (Vec<Catalogue>, Inventory) {
-        let goes: BTreeSet<&str> = verdict.expired.iter().map(|it| it.backup.as_str()).collect();
+    fn after_expiry(&self, decision: &RetentionDecision) -> (Vec<BackupMetadata>, Inventory) {
+        let expired_ids: BTreeSet<&str> = decision.expired.iter().map(|it| it.backup.as_str()).collect();
         let kept = self
             .backups
             .iter()
-            .filter(|entry| !goes.contains(entry.id.as_str()));
+            .filter(|entry| !expired_ids.contains(entry.id.as_str()));
         let mut inventory = self.inventory.clone();
-        for doomed in &verdict.wal {
-            for number in doomed.span.first..=doomed.span.last {
-                inventory.forget(doomed.span.timeline, number);
+        for range in &decision.wal {
+            for number in range.span.first..=range.span.last {
+                inventory.remove_segment(range.span.timeline, number);
             }
-            inventory.expired.push(doomed.span);
+            inventory.expired.push(range.span);
         }
         (kept.cloned().collect(), inventory)
     }
 }
 
 /// Returns the segments that can be replayed from `entry` along `timeline`. This is a naive reference implementation.
-fn replayable(entry: &Catalogue, inventory: &Inventory, timeline: TimelineId) -> BTreeSet<(TimelineId, u64)> {
+fn replayable(entry: &BackupMetadata, inventory: &Inventory, timeline: TimelineId) -> BTreeSet<(TimelineId, u64)> {
     let mut found = BTreeSet::new();
-    if !entry.reaches(inventory, timeline) {
+    if !entry.can_reach(inventory, timeline) {
         return found;
     }
     let history = inventory.histories.get(&timeline);
@@ -268,94 +268,94 @@ fn replayable(entry: &Catalogue, inventory: &Inventory, timeline: TimelineId) ->
 }
 
 /// Each complete backup, with the segments that can be replayed from it.
-type Ways<'a> = Vec<(&'a Catalogue, BTreeSet<(TimelineId, u64)>)>;
+type RecoveryPaths<'a> = Vec<(&'a BackupMetadata, BTreeSet<(TimelineId, u64)>)>;
 
-fn ways<'a>(backups: &'a [Catalogue], inventory: &Inventory, timeline: TimelineId) -> Ways<'a> {
-    complete(backups, inventory)
+fn recovery_paths<'a>(backups: &'a [BackupMetadata], inventory: &Inventory, timeline: TimelineId) -> RecoveryPaths<'a> {
+    complete_backups(backups, inventory)
         .into_iter()
         .map(|entry| (entry, replayable(entry, inventory, timeline)))
         .collect()
 }
 
 /// Returns the backups from which recovery can reach the end of segment `at`.
-fn restorable<'a>(ways: &Ways<'a>, at: (TimelineId, u64)) -> Vec<&'a Catalogue> {
-    ways.iter()
+fn restorable<'a>(paths: &RecoveryPaths<'a>, at: (TimelineId, u64)) -> Vec<&'a BackupMetadata> {
+    paths.iter()
         .filter(|(entry, _)| entry.stop.0 <= (at.1 + 1) * MIB)
         .filter(|(_, segments)| segments.contains(&at))
         .map(|(entry, _)| *entry)
         .collect()
 }
 
-fn check(seed: u64) {
-    let mut world = World::new(seed);
-    world.live();
-    let policy = world.policy();
-    let verdict = world.decide(&policy);
-    let (kept, left) = world.without(&verdict);
-    let say = |what: String| format!("seed {seed}: {what}; {policy:?}");
+fn check_seed(seed: u64) {
+    let mut cluster = SimulatedCluster::new(seed);
+    cluster.run_random_history();
+    let policy = cluster.policy();
+    let decision = cluster.decide(&policy);
+    let (kept, remaining_wal) = cluster.after_expiry(&decision);
+    let message = |problem: String| format!("seed {seed}: {problem}; {policy:?}");
 
     // A kept backup that was restorable is still restorable.
-    let before = complete(&world.backups, &world.inventory);
-    let after: BTreeSet<&str> = complete(&kept, &left).iter().map(|it| it.id.as_str()).collect();
+    let before = complete_backups(&cluster.backups, &cluster.inventory);
+    let after: BTreeSet<&str> = complete_backups(&kept, &remaining_wal).iter().map(|it| it.id.as_str()).collect();
     for entry in &before {
         let is_kept = kept.iter().any(|it| it.id == entry.id);
         assert!(
             !is_kept || after.contains(entry.id.as_str()),
             "{}",
-            say(format!("{} is kept and broken", entry.id))
+            message(format!("{} is kept and broken", entry.id))
         );
     }
     assert_eq!(
         before.is_empty(),
         after.is_empty(),
         "{}",
-        say("nothing is left".to_owned())
+        message("nothing is left".to_owned())
     );
-    for pin in &world.pins {
-        let counts = pin.hold || pin.until_ms.is_none_or(|until| until > world.now_ms);
+    for pin in &cluster.pins {
+        let is_active = pin.hold || pin.until_ms.is_none_or(|until| until > cluster.now_ms);
         let kept = kept.iter().any(|entry| entry.id == pin.backup);
-        assert!(!counts || kept, "{}", say(format!("{pin:?}")));
+        assert!(!is_active || kept, "{}", message(format!("{pin:?}")));
     }
-    let proven = |id: &str| world.proofs.iter().any(|proof| proof.backup == id);
+    let proven = |id: &str| cluster.proofs.iter().any(|proof| proof.backup == id);
     assert_eq!(
         before.iter().any(|entry| proven(&entry.id)),
         after.iter().any(|id| proven(id)),
         "{}",
-        say("no proven backup is left".to_owned())
+        message("no proven backup is left".to_owned())
     );
 
     // Every point in the `within` period that was restorable still is.
-    let begin = policy.within.map(|within| world.now_ms - within.ms);
+    let begin = policy.within.map(|within| cluster.now_ms - within.ms);
     // So is every point since the oldest of the `last` full backups in the current timeline history.
-    let current = world.inventory.current_timeline();
-    let on_line: Vec<&&Catalogue> = before
+    let current = cluster.inventory.current_timeline();
+    let current_fulls: Vec<&&BackupMetadata> = before
         .iter()
         .filter(|entry| {
-            entry.parent.is_none() && current.is_some_and(|it| entry.reaches(&world.inventory, it))
+            entry.parent.is_none() && current.is_some_and(|it| entry.can_reach(&cluster.inventory, it))
         })
         .collect();
     let last = policy.last.map_or(1, |last| last as usize);
-    let since = on_line.iter().rev().nth(last - 1).or(on_line.first());
-    for timeline in world.inventory.timelines() {
-        let ways_before = ways(&world.backups, &world.inventory, timeline);
-        let ways_after = ways(&kept, &left, timeline);
-        for (at, full_ms) in &world.full_ms {
-            let was = restorable(&ways_before, *at);
-            let inside = !was.is_empty() && begin.is_some_and(|begin| *full_ms > begin);
-            let of_last = policy.last.is_some()
-                && since.is_some_and(|since| was.iter().any(|entry| entry.id == since.id));
-            if inside || of_last {
+    let since = current_fulls.iter().rev().nth(last - 1).or(current_fulls.first());
+    for timeline in cluster.inventory.timelines() {
+        let paths_before = recovery_paths(&cluster.backups, &cluster.inventory, timeline);
+        let paths_after = recovery_paths(&kept, &remaining_wal, timeline);
+        for (at, completed_ms) in &cluster.completed_ms {
+            let backups_before = restorable(&paths_before, *at);
+            let inside = !backups_before.is_empty() && begin.is_some_and(|begin| *completed_ms > begin);
+            let is_kept_by_last = policy.last.is_some()
+                && since.is_some_and(|since| backups_before.iter().any(|entry| entry.id == since.id));
+            if inside || is_kept_by_last {
                 assert!(
-                    !restorable(&ways_after, *at).is_empty(),
+                    !restorable(&paths_after, *at).is_empty(),
                     "{}",
-                    say(format!("{at:?} on the way to {timeline} is lost"))
+                    message(format!("{at:?} on the way to {timeline} is lost"))
                 );
             }
         }
     }
 
     // Every point of each reported window can be planned.
-    for window in windows(&kept, &left) {
+    for window in windows(&kept, &remaining_wal) {
         let from = kept
             .iter()
             .find(|entry| entry.id == window.backups[0])
@@ -364,12 +364,12 @@ fn check(seed: u64) {
             .expect("a name")
             .number(MIB);
         for number in from.stop.0 / MIB..=to {
-            let target = Target::Lsn(Lsn((number * MIB).max(from.stop.0)));
-            let planned = plan(&kept, &left, &target, Some(&from.id), Some(window.timeline));
+            let target = RecoveryTarget::Lsn(Lsn((number * MIB).max(from.stop.0)));
+            let planned = plan(&kept, &remaining_wal, &target, Some(&from.id), Some(window.timeline));
             assert!(
                 planned.is_ok(),
                 "{}",
-                say(format!("{window:?} at {number}: {planned:?}"))
+                message(format!("{window:?} at {number}: {planned:?}"))
             );
         }
     }
@@ -377,41 +377,41 @@ fn check(seed: u64) {
     // A second run expires nothing more, and retention creates no gaps.
     let again = decide(
         &policy,
-        &Facts {
+        &RetentionInput {
             successors: &[],
             backups: &kept,
-            inventory: &left,
-            pins: &world.pins,
-            proofs: &world.proofs,
-            busy: &[],
-            now_ms: world.now_ms,
+            inventory: &remaining_wal,
+            pins: &cluster.pins,
+            proofs: &cluster.proofs,
+            running_backups: &[],
+            now_ms: cluster.now_ms,
         },
     );
     assert!(
         again.expired.is_empty(),
         "{}",
-        say(format!("{:?}", again.expired))
+        message(format!("{:?}", again.expired))
     );
-    let counted = |inventory: &Inventory| -> u64 { inventory.holes().iter().map(|hole| hole.segments).sum() };
+    let missing_segments = |inventory: &Inventory| -> u64 { inventory.wal_gaps().iter().map(|gap| gap.segments).sum() };
     assert!(
-        counted(&left) <= counted(&world.inventory),
+        missing_segments(&remaining_wal) <= missing_segments(&cluster.inventory),
         "{}",
-        say(format!("{:?}", left.holes()))
+        message(format!("{:?}", remaining_wal.wal_gaps()))
     );
-    let gone: Vec<Span> = verdict.wal.iter().map(|doomed| doomed.span).collect();
+    let gone: Vec<SegmentRange> = decision.wal.iter().map(|range| range.span).collect();
     assert!(
         gone.iter().all(|span| span.last != u64::MAX),
         "{}",
-        say("an open span goes".to_owned())
+        message("an open span goes".to_owned())
     );
 }
 
 #[test]
-fn what_a_policy_promises_is_kept_in_any_history() {
+fn policy_guarantees_hold_for_random_histories() {
     let rounds = std::env::var("PGCTL_RETENTION_SEEDS")
         .ok()
         .and_then(|it| it.parse().ok());
     for seed in 0..rounds.unwrap_or(300) {
-        check(seed);
+        check_seed(seed);
     }
 }

@@ -15,7 +15,7 @@
 
 mod calendar;
 mod policy;
-mod verdict;
+mod selection;
 mod window;
 
 #[cfg(test)]
@@ -23,6 +23,6 @@ mod histories_tests;
 #[cfg(test)]
 mod situations_tests;
 
-pub use policy::{Age, Policy};
-pub use verdict::{Doomed, Expired, Facts, Kept, Reason, Verdict, decide};
-pub use window::{Window, windows};
+pub use policy::{RetentionPeriod, RetentionPolicy};
+pub use selection::{ExpiredWal, ExpiredBackup, RetentionInput, KeptBackup, KeepReason, RetentionDecision, decide};
+pub use window::{RestoreWindow, windows};

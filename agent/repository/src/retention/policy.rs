@@ -5,29 +5,29 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-const DAY: i64 = 86_400_000;
+const DAY_MS: i64 = 86_400_000;
 
 /// A duration, written like `90min`, `24h`, `14d` or `8w`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Age {
+pub struct RetentionPeriod {
     /// Milliseconds, from 0 to 100 years.
     pub ms: i64,
 }
 
 /// The units of the serialized form, which released versions must be able to read.
 const UNITS: [(&str, i64); 5] = [
-    ("w", 7 * DAY),
-    ("d", DAY),
+    ("w", 7 * DAY_MS),
+    ("d", DAY_MS),
     ("h", 3_600_000),
     ("min", 60_000),
     ("s", 1_000),
 ];
 
-impl FromStr for Age {
+impl FromStr for RetentionPeriod {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Age, String> {
+    fn from_str(text: &str) -> Result<RetentionPeriod, String> {
         // Reading "6m" as minutes would expire backups that were meant to be kept for months.
         if text
             .trim()
@@ -43,32 +43,32 @@ impl FromStr for Age {
             .map_err(|error| format!("invalid duration {text:?}: {error}"))?;
         i64::try_from(seconds.saturating_mul(1_000))
             .ok()
-            .filter(|ms| *ms <= 36_525 * DAY)
-            .map(|ms| Age { ms })
+            .filter(|ms| *ms <= 36_525 * DAY_MS)
+            .map(|ms| RetentionPeriod { ms })
             .ok_or_else(|| format!("duration {text:?} exceeds the maximum of 100 years"))
     }
 }
 
-impl fmt::Display for Age {
+impl fmt::Display for RetentionPeriod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fits = UNITS.iter().find(|(_, ms)| self.ms != 0 && self.ms % ms == 0);
-        match fits {
+        let largest_unit = UNITS.iter().find(|(_, ms)| self.ms != 0 && self.ms % ms == 0);
+        match largest_unit {
             Some((unit, ms)) => write!(f, "{}{unit}", self.ms / ms),
             None => write!(f, "{}s", self.ms / 1000),
         }
     }
 }
 
-impl TryFrom<String> for Age {
+impl TryFrom<String> for RetentionPeriod {
     type Error = String;
 
-    fn try_from(text: String) -> Result<Age, String> {
+    fn try_from(text: String) -> Result<RetentionPeriod, String> {
         text.parse()
     }
 }
 
-impl From<Age> for String {
-    fn from(age: Age) -> String {
+impl From<RetentionPeriod> for String {
+    fn from(age: RetentionPeriod) -> String {
         age.to_string()
     }
 }
@@ -76,13 +76,13 @@ impl From<Age> for String {
 /// The retention policy of one repository. A backup is kept if any rule keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Policy {
+pub struct RetentionPolicy {
     /// Keeps this many full backups (1 to 10000), with their incremental backups and all WAL since the oldest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<u32>,
     /// Keeps every point in time within this period restorable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub within: Option<Age>,
+    pub within: Option<RetentionPeriod>,
     /// Keeps the newest backup of each of the last this many UTC days that have one, with only the WAL that it needs to
     /// become consistent.
     #[serde(default)]
@@ -98,31 +98,31 @@ pub struct Policy {
     pub yearly: u32,
     /// The delay between marking an expired object and deleting it. The default is 24h.
     #[serde(default = "grace")]
-    pub grace: Age,
+    pub grace: RetentionPeriod,
     /// How long quarantined objects and diverged WAL are kept. The default is 90d.
     #[serde(default = "aside")]
-    pub aside: Age,
+    pub aside: RetentionPeriod,
     /// How long after a drill its result is kept, if its backup is gone. The default is 365d.
     #[serde(default = "evidence")]
-    pub evidence: Age,
+    pub evidence: RetentionPeriod,
 }
 
-fn grace() -> Age {
-    Age { ms: DAY }
+fn grace() -> RetentionPeriod {
+    RetentionPeriod { ms: DAY_MS }
 }
 
-fn aside() -> Age {
-    Age { ms: 90 * DAY }
+fn aside() -> RetentionPeriod {
+    RetentionPeriod { ms: 90 * DAY_MS }
 }
 
-fn evidence() -> Age {
-    Age { ms: 365 * DAY }
+fn evidence() -> RetentionPeriod {
+    RetentionPeriod { ms: 365 * DAY_MS }
 }
 
-impl Default for Policy {
+impl Default for RetentionPolicy {
     /// Returns a policy without any rule, which is not valid until one is set.
-    fn default() -> Policy {
-        Policy {
+    fn default() -> RetentionPolicy {
+        RetentionPolicy {
             last: None,
             within: None,
             daily: 0,
@@ -136,7 +136,7 @@ impl Default for Policy {
     }
 }
 
-impl Policy {
+impl RetentionPolicy {
     /// Validates the policy.
     ///
     /// # Errors
@@ -162,38 +162,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_of_time_are_read_and_written() {
+    fn parses_and_formats_durations() {
         for (text, ms) in [
             ("0s", 0),
             ("90s", 90_000),
             ("90min", 5_400_000),
             ("25h", 90_000_000),
-            ("14d", 14 * DAY),
-            ("2w", 14 * DAY),
-            ("14 days", 14 * DAY),
+            ("14d", 14 * DAY_MS),
+            ("2w", 14 * DAY_MS),
+            ("14 days", 14 * DAY_MS),
             ("1h30m", 5_400_000),
-            ("1y", 365 * DAY),
+            ("1y", 365 * DAY_MS),
         ] {
-            let age: Age = text.parse().expect(text);
+            let age: RetentionPeriod = text.parse().expect(text);
             assert_eq!(age.ms, ms, "{text}");
             assert_eq!(age.to_string().parse(), Ok(age), "{text} is written as {age}");
         }
         for text in ["", "14", "d", "-1d", "1.5s", "6M", "99999999999w", "1é"] {
-            assert!(text.parse::<Age>().is_err(), "{text}");
+            assert!(text.parse::<RetentionPeriod>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn a_policy_that_keeps_nothing_is_refused() {
-        assert!(Policy::default().check().is_err());
-        let zero = Policy {
+        assert!(RetentionPolicy::default().check().is_err());
+        let zero = RetentionPolicy {
             last: Some(0),
-            ..Policy::default()
+            ..RetentionPolicy::default()
         };
         assert!(zero.check().is_err());
-        let weekly = Policy {
+        let weekly = RetentionPolicy {
             weekly: 1,
-            ..Policy::default()
+            ..RetentionPolicy::default()
         };
         assert_eq!(weekly.check(), Ok(()));
     }

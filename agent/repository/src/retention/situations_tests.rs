@@ -1,18 +1,18 @@
 //! Tests of retention decisions, one scenario each.
 
 use super::*;
-use crate::catalogue::Catalogue;
-use crate::catalogue::tests::entry;
+use crate::backup_metadata::BackupMetadata;
+use crate::backup_metadata::tests::entry;
 use crate::inventory::Inventory;
-use crate::inventory::tests::{MIB, made_of};
-use crate::marks::{Pin, Proof};
+use crate::inventory::tests::{MIB, inventory_with};
+use crate::pins::{Pin, DrillProof};
 use agent_core::pg::TimelineId;
 
 const HOUR: i64 = 3_600_000;
-const DAY: u64 = 24;
+const HOURS_PER_DAY: u64 = 24;
 
 /// Sets times and sizes as if one segment were written per hour and archived at its end.
-pub(super) fn written(mut inventory: Inventory) -> Inventory {
+pub(super) fn with_hourly_timestamps(mut inventory: Inventory) -> Inventory {
     for (timeline, numbers) in &inventory.segments {
         for number in numbers {
             let at = i64::try_from(number + 1).expect("an hour") * HOUR;
@@ -24,17 +24,17 @@ pub(super) fn written(mut inventory: Inventory) -> Inventory {
 }
 
 /// Returns a backup that was taken in the middle of `hour` and needs only that hour's segment.
-pub(super) fn backup(id: &str, timeline: u32, hour: u64) -> Catalogue {
+pub(super) fn backup(id: &str, timeline: u32, hour: u64) -> BackupMetadata {
     let ended = i64::try_from(hour).expect("an hour") * HOUR + HOUR / 2;
-    let mut made = entry(id, timeline, hour * MIB + 40, hour * MIB + 400, ended);
-    made.stored_bytes = 7;
-    made.server_version = 170_012;
-    made
+    let mut metadata = entry(id, timeline, hour * MIB + 40, hour * MIB + 400, ended);
+    metadata.stored_bytes = 7;
+    metadata.server_version = 170_012;
+    metadata
 }
 
-fn increment(id: &str, of: &str, hour: u64) -> Catalogue {
-    Catalogue {
-        parent: Some(of.to_owned()),
+fn incremental(id: &str, parent_id: &str, hour: u64) -> BackupMetadata {
+    BackupMetadata {
+        parent: Some(parent_id.to_owned()),
         ..backup(id, 1, hour)
     }
 }
@@ -49,21 +49,21 @@ fn pin(backup: &str, until_ms: Option<i64>, hold: bool) -> Pin {
     }
 }
 
-struct Scene {
-    successors: Vec<Catalogue>,
-    backups: Vec<Catalogue>,
+struct Fixture {
+    successors: Vec<BackupMetadata>,
+    backups: Vec<BackupMetadata>,
     inventory: Inventory,
     pins: Vec<Pin>,
-    proofs: Vec<Proof>,
+    proofs: Vec<DrillProof>,
     now_hour: u64,
 }
 
-impl Scene {
+impl Fixture {
     /// Returns a fixture with `hours` hours of WAL on one timeline.
-    fn new(hours: u64, backups: Vec<Catalogue>) -> Scene {
-        Scene {
+    fn new(hours: u64, backups: Vec<BackupMetadata>) -> Fixture {
+        Fixture {
             backups,
-            inventory: written(made_of(&[(1, 0..=hours - 1)], &[])),
+            inventory: with_hourly_timestamps(inventory_with(&[(1, 0..=hours - 1)], &[])),
             pins: Vec::new(),
             proofs: Vec::new(),
             now_hour: hours,
@@ -71,58 +71,58 @@ impl Scene {
         }
     }
 
-    fn decide(&self, policy: &Policy) -> Verdict {
+    fn decide(&self, policy: &RetentionPolicy) -> RetentionDecision {
         decide(
             policy,
-            &Facts {
+            &RetentionInput {
                 successors: &self.successors,
                 backups: &self.backups,
                 inventory: &self.inventory,
                 pins: &self.pins,
                 proofs: &self.proofs,
-                busy: &[],
+                running_backups: &[],
                 now_ms: i64::try_from(self.now_hour).expect("hours") * HOUR,
             },
         )
     }
 
     /// Returns the IDs of the kept backups, and the expired WAL as timeline, first and last segment.
-    fn outcome(&self, policy: &Policy) -> (String, Vec<(u32, u64, u64)>) {
-        let verdict = self.decide(policy);
-        let kept: Vec<&str> = verdict.kept.iter().map(|kept| kept.backup.as_str()).collect();
-        let wal = verdict.wal.iter().map(|doomed| {
-            let span = doomed.span;
-            assert_eq!(doomed.stored_bytes, 100 * (span.last - span.first + 1));
+    fn outcome(&self, policy: &RetentionPolicy) -> (String, Vec<(u32, u64, u64)>) {
+        let decision = self.decide(policy);
+        let kept: Vec<&str> = decision.kept.iter().map(|kept| kept.backup.as_str()).collect();
+        let wal = decision.wal.iter().map(|range| {
+            let span = range.span;
+            assert_eq!(range.stored_bytes, 100 * (span.last - span.first + 1));
             (span.timeline.0, span.first, span.last)
         });
-        assert_eq!(verdict.kept.len() + verdict.expired.len(), self.backups.len());
+        assert_eq!(decision.kept.len() + decision.expired.len(), self.backups.len());
         (kept.join(" "), wal.collect())
     }
 }
 
-fn last(count: u32) -> Policy {
-    Policy {
+fn last(count: u32) -> RetentionPolicy {
+    RetentionPolicy {
         last: Some(count),
-        ..Policy::default()
+        ..RetentionPolicy::default()
     }
 }
 
-fn within(text: &str) -> Policy {
-    Policy {
+fn within(text: &str) -> RetentionPolicy {
+    RetentionPolicy {
         within: Some(text.parse().expect("an age")),
-        ..Policy::default()
+        ..RetentionPolicy::default()
     }
 }
 
 /// Returns a fixture with daily backups `b0` to `b6`, starting at hour 10.
-fn week() -> Scene {
-    let backups = (0..7).map(|day| backup(&format!("b{day}"), 1, day * DAY + 10));
-    Scene::new(7 * DAY, backups.collect())
+fn week() -> Fixture {
+    let backups = (0..7).map(|day| backup(&format!("b{day}"), 1, day * HOURS_PER_DAY + 10));
+    Fixture::new(7 * HOURS_PER_DAY, backups.collect())
 }
 
 #[test]
-fn so_many_as_the_policy_says_are_kept_with_all_wal_since() {
-    let first_hour = |day: u64| day * DAY + 10;
+fn last_keeps_newest_backups_and_wal_since() {
+    let first_hour = |day: u64| day * HOURS_PER_DAY + 10;
     assert_eq!(
         week().outcome(&last(2)),
         ("b5 b6".to_owned(), vec![(1, 0, first_hour(5) - 1)])
@@ -136,20 +136,20 @@ fn so_many_as_the_policy_says_are_kept_with_all_wal_since() {
 }
 
 #[test]
-fn every_moment_of_the_time_within_can_be_restored() {
+fn within_keeps_whole_period_restorable() {
     // At hour 168, three days back is hour 96: between b3 (hour 82) and b4 (hour 106).
     let (kept, wal) = week().outcome(&within("3d"));
     assert_eq!((kept.as_str(), wal), ("b3 b4 b5 b6", vec![(1, 0, 81)]));
-    let verdict = week().decide(&within("3d"));
-    assert_eq!(verdict.kept[0].reasons, [Reason::BeginsWindow]);
+    let decision = week().decide(&within("3d"));
+    assert_eq!(decision.kept[0].reasons, [KeepReason::BeginsWindow]);
     assert_eq!(week().outcome(&within("0s")).0, "b6", "now can be restored");
     assert_eq!(week().outcome(&within("52w")).0, "b0 b1 b2 b3 b4 b5 b6");
 }
 
 #[test]
-fn a_clock_that_is_wrong_does_not_take_everything() {
+fn wrong_clock_does_not_expire_everything() {
     let mut ahead = week();
-    ahead.now_hour = 100 * 365 * DAY;
+    ahead.now_hour = 100 * 365 * HOURS_PER_DAY;
     assert_eq!(ahead.outcome(&within("1d")).0, "b6");
     let mut behind = week();
     behind.now_hour = 0;
@@ -157,19 +157,19 @@ fn a_clock_that_is_wrong_does_not_take_everything() {
 }
 
 #[test]
-fn the_calendar_keeps_one_of_each_with_only_its_own_wal() {
-    let backups = (0..60).map(|day| backup(&format!("d{day:02}"), 1, day * DAY + 1));
-    let scene = Scene::new(60 * DAY, backups.collect());
+fn calendar_rules_keep_one_backup_per_period() {
+    let backups = (0..60).map(|day| backup(&format!("d{day:02}"), 1, day * HOURS_PER_DAY + 1));
+    let fixture = Fixture::new(60 * HOURS_PER_DAY, backups.collect());
     // 1970-01-01 is a Thursday, so days 4, 11, 18, 25, 32, 39, 46 and 53 are Mondays. Months begin on days 0 and 31.
-    let policy = Policy {
+    let policy = RetentionPolicy {
         daily: 3,
         weekly: 3,
         monthly: 12,
-        ..Policy::default()
+        ..RetentionPolicy::default()
     };
-    let (kept, wal) = scene.outcome(&policy);
+    let (kept, wal) = fixture.outcome(&policy);
     assert_eq!(kept, "d30 d45 d52 d57 d58 d59");
-    let hour = |day: u64| day * DAY + 1;
+    let hour = |day: u64| day * HOURS_PER_DAY + 1;
     let between = |from: u64, to: u64| (1, hour(from) + 1, hour(to) - 1);
     assert_eq!(
         wal,
@@ -183,99 +183,99 @@ fn the_calendar_keeps_one_of_each_with_only_its_own_wal() {
         ],
         "all since the newest one stays"
     );
-    let yearly = Policy {
+    let yearly = RetentionPolicy {
         yearly: 5,
-        ..Policy::default()
+        ..RetentionPolicy::default()
     };
-    assert_eq!(scene.outcome(&yearly).0, "d59");
+    assert_eq!(fixture.outcome(&yearly).0, "d59");
 }
 
 #[test]
-fn pins_and_holds_keep_until_they_end() {
-    let mut scene = week();
-    let now = i64::try_from(scene.now_hour).expect("hours") * HOUR;
-    scene.pins = vec![
+fn pins_and_holds_keep_backups_until_they_end() {
+    let mut fixture = week();
+    let now = i64::try_from(fixture.now_hour).expect("hours") * HOUR;
+    fixture.pins = vec![
         pin("b0", None, false),
         pin("b1", Some(now + 1), false),
         pin("b2", Some(now), false),
         pin("b3", Some(now - 9), true),
         pin("gone", None, true),
     ];
-    let (kept, wal) = scene.outcome(&last(1));
+    let (kept, wal) = fixture.outcome(&last(1));
     assert_eq!(kept, "b0 b1 b3 b6");
     assert!(wal.contains(&(1, 0, 9)) && wal.contains(&(1, 11, 33)), "{wal:?}");
-    let verdict = scene.decide(&last(1));
-    let reasons: Vec<&[Reason]> = verdict.kept.iter().map(|kept| kept.reasons.as_slice()).collect();
+    let decision = fixture.decide(&last(1));
+    let reasons: Vec<&[KeepReason]> = decision.kept.iter().map(|kept| kept.reasons.as_slice()).collect();
     assert_eq!(
         reasons[..3],
         [
-            [Reason::Pinned(None)],
-            [Reason::Pinned(Some(now + 1))],
-            [Reason::Held]
+            [KeepReason::Pinned(None)],
+            [KeepReason::Pinned(Some(now + 1))],
+            [KeepReason::Held]
         ]
     );
 }
 
 #[test]
-fn the_newest_that_was_proven_stays() {
-    let mut scene = week();
-    let proof = |backup: &str| Proof {
+fn keeps_newest_drilled_backup() {
+    let mut fixture = week();
+    let proof = |backup: &str| DrillProof {
         backup: backup.to_owned(),
         at_ms: 0,
         node: String::new(),
     };
-    scene.proofs = vec![proof("b1"), proof("b2"), proof("gone")];
-    let (kept, wal) = scene.outcome(&last(1));
+    fixture.proofs = vec![proof("b1"), proof("b2"), proof("gone")];
+    let (kept, wal) = fixture.outcome(&last(1));
     assert_eq!(kept, "b2 b6");
     assert_eq!(wal, [(1, 0, 57), (1, 59, 153)]);
-    scene.proofs.push(proof("b6"));
-    assert_eq!(scene.outcome(&last(1)).0, "b6");
+    fixture.proofs.push(proof("b6"));
+    assert_eq!(fixture.outcome(&last(1)).0, "b6");
 }
 
 #[test]
-fn the_newest_backup_without_damaged_pages_stays() {
-    let mut scene = week();
-    for entry in &mut scene.backups {
+fn keeps_newest_backup_without_damaged_pages() {
+    let mut fixture = week();
+    for entry in &mut fixture.backups {
         entry.damaged_pages = ["b5", "b6"].contains(&entry.id.as_str());
     }
-    assert_eq!(scene.outcome(&last(1)).0, "b4 b6");
+    assert_eq!(fixture.outcome(&last(1)).0, "b4 b6");
 }
 
 #[test]
 fn the_wal_since_the_last_reliable_backup_stays() {
-    let mut scene = week();
-    scene.backups = vec![backup("f1", 1, 10), increment("i1", "f1", 20)];
-    let daily = Policy {
+    let mut fixture = week();
+    fixture.backups = vec![backup("f1", 1, 10), incremental("i1", "f1", 20)];
+    let daily = RetentionPolicy {
         daily: 1,
-        ..Policy::default()
+        ..RetentionPolicy::default()
     };
-    let deleted_wal = |scene: &Scene| scene.outcome(&daily).1;
-    assert_eq!(deleted_wal(&scene), [(1, 0, 9), (1, 11, 19)]);
-    scene.backups[1].server_version = 170_010;
-    assert_eq!(deleted_wal(&scene), [(1, 0, 9)]);
+    let deleted_wal = |fixture: &Fixture| fixture.outcome(&daily).1;
+    assert_eq!(deleted_wal(&fixture), [(1, 0, 9), (1, 11, 19)]);
+    fixture.backups[1].server_version = 170_010;
+    assert_eq!(deleted_wal(&fixture), [(1, 0, 9)]);
 }
 
 #[test]
-fn a_chain_counts_once_and_stays_whole() {
+fn chain_counts_once_and_is_kept_complete() {
     let backups = vec![
         backup("f1", 1, 10),
-        increment("i1", "f1", 20),
-        increment("i2", "i1", 30),
+        incremental("i1", "f1", 20),
+        incremental("i2", "i1", 30),
         backup("f2", 1, 40),
-        increment("i3", "f2", 50),
-        increment("i4", "i3", 60),
+        incremental("i3", "f2", 50),
+        incremental("i4", "i3", 60),
     ];
-    let scene = Scene::new(70, backups.clone());
-    assert_eq!(scene.outcome(&last(1)), ("f2 i3 i4".to_owned(), vec![(1, 0, 39)]));
-    assert_eq!(scene.outcome(&last(2)).0, "f1 i1 i2 f2 i3 i4");
+    let fixture = Fixture::new(70, backups.clone());
+    assert_eq!(fixture.outcome(&last(1)), ("f2 i3 i4".to_owned(), vec![(1, 0, 39)]));
+    assert_eq!(fixture.outcome(&last(2)).0, "f1 i1 i2 f2 i3 i4");
     // At hour 70, a 35-hour window starts at hour 35. It is restored from i2, which needs its ancestors.
-    let (kept, wal) = scene.outcome(&within("35h"));
+    let (kept, wal) = fixture.outcome(&within("35h"));
     assert_eq!(kept, "f1 i1 i2 f2 i3 i4");
     assert_eq!(wal, [(1, 0, 9), (1, 11, 19), (1, 21, 29)]);
-    let mut pinned = Scene::new(70, backups.clone());
+    let mut pinned = Fixture::new(70, backups.clone());
     pinned.pins = vec![pin("i1", None, false)];
     assert_eq!(pinned.outcome(&last(1)).0, "f1 i1 f2 i3 i4");
-    let mut broken = Scene::new(70, backups);
+    let mut broken = Fixture::new(70, backups);
     broken.backups.remove(3);
     // i3 and i4 have lost their parent. Only restorable backups count.
     assert_eq!(broken.outcome(&last(1)).0, "f1 i1 i2");
@@ -285,26 +285,26 @@ fn a_chain_counts_once_and_stays_whole() {
 fn the_calendar_prefers_full_backups() {
     let backups = vec![
         backup("f1", 1, 1),
-        increment("i1", "f1", 20),
+        incremental("i1", "f1", 20),
         backup("f2", 1, 30),
-        increment("i2", "f2", 40),
+        incremental("i2", "f2", 40),
     ];
-    let scene = Scene::new(50, backups);
-    let daily = Policy {
+    let fixture = Fixture::new(50, backups);
+    let daily = RetentionPolicy {
         daily: 2,
-        ..Policy::default()
+        ..RetentionPolicy::default()
     };
     // The newest backup is always kept, even if it is incremental.
-    assert_eq!(scene.outcome(&daily).0, "f1 f2 i2");
+    assert_eq!(fixture.outcome(&daily).0, "f1 f2 i2");
 }
 
 #[test]
-fn a_line_that_the_cluster_has_left_is_judged_by_time_and_not_by_number() {
+fn abandoned_timelines_expire_by_time_not_number() {
     // A failover at hour 40 began timeline 2. A recovery to hour 20 of timeline 1 then abandoned it, and began timeline
     // 3.
     let second: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
     let third: &[(u32, u64)] = &[(1, 20 * MIB + 5)];
-    let mut inventory = written(made_of(
+    let mut inventory = with_hourly_timestamps(inventory_with(
         &[(1, 0..=39), (2, 40..=59), (3, 20..=29)],
         &[(2, second), (3, third)],
     ));
@@ -314,91 +314,91 @@ fn a_line_that_the_cluster_has_left_is_judged_by_time_and_not_by_number() {
             .written_ms
             .insert((TimelineId(3), number), (number as i64 + 61) * HOUR);
     }
-    let mut scene = Scene::new(
+    let mut fixture = Fixture::new(
         60,
         vec![backup("a", 1, 10), backup("b", 1, 30), backup("c", 2, 50)],
     );
-    scene.inventory = inventory;
-    scene.now_hour = 91;
+    fixture.inventory = inventory;
+    fixture.now_hour = 91;
     // Backup a is the newest in the current timeline history, and the only one that can restore hour 25 of timeline 3.
-    let (kept, wal) = scene.outcome(&last(1));
+    let (kept, wal) = fixture.outcome(&last(1));
     assert_eq!((kept.as_str(), wal), ("a b c", vec![(1, 0, 9)]));
     // A backup on timeline 3 supersedes all the others.
-    scene.backups.push(Catalogue {
+    fixture.backups.push(BackupMetadata {
         ended_ms: 86 * HOUR + HOUR / 2,
         begun_ms: 86 * HOUR,
         ..backup("d", 3, 25)
     });
-    let (kept, wal) = scene.outcome(&last(1));
+    let (kept, wal) = fixture.outcome(&last(1));
     assert_eq!(kept, "d");
     assert_eq!(wal, [(1, 0, 39), (2, 40, 59), (3, 20, 24)]);
     // A `within` period in which timeline 2 was active keeps the backup that restores it.
-    let (kept, _) = scene.outcome(&within("40h"));
+    let (kept, _) = fixture.outcome(&within("40h"));
     assert_eq!(kept, "a c d", "a begins timeline 3, c timeline 2");
 }
 
 #[test]
-fn after_a_failover_what_reaches_the_new_line_counts() {
+fn backups_before_failover_count_for_new_timeline() {
     let second: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
-    let mut scene = Scene::new(
+    let mut fixture = Fixture::new(
         60,
         vec![backup("a", 1, 10), backup("b", 1, 30), backup("c", 2, 50)],
     );
-    scene.inventory = written(made_of(&[(1, 0..=39), (2, 40..=59)], &[(2, second)]));
+    fixture.inventory = with_hourly_timestamps(inventory_with(&[(1, 0..=39), (2, 40..=59)], &[(2, second)]));
     assert_eq!(
-        scene.outcome(&last(1)),
+        fixture.outcome(&last(1)),
         ("c".to_owned(), vec![(1, 0, 39), (2, 40, 49)])
     );
-    assert_eq!(scene.outcome(&last(2)), ("b c".to_owned(), vec![(1, 0, 29)]));
+    assert_eq!(fixture.outcome(&last(2)), ("b c".to_owned(), vec![(1, 0, 29)]));
 }
 
 #[test]
-fn a_new_line_whose_history_is_not_there_yet_is_left_alone() {
-    let mut scene = week();
+fn keeps_wal_of_timeline_without_history_file() {
+    let mut fixture = week();
     let segments = [(1, 0..=100), (2, 90..=167)];
-    scene.inventory = written(made_of(&segments, &[]));
-    scene.backups.truncate(4);
+    fixture.inventory = with_hourly_timestamps(inventory_with(&segments, &[]));
+    fixture.backups.truncate(4);
     // The new timeline's fork position is unknown, so any of the backups may be needed.
-    let (kept, wal) = scene.outcome(&last(1));
+    let (kept, wal) = fixture.outcome(&last(1));
     assert_eq!((kept.as_str(), wal), ("b0 b1 b2 b3", vec![(1, 0, 9)]));
-    let (kept, wal) = scene.outcome(&within("1d"));
+    let (kept, wal) = fixture.outcome(&within("1d"));
     assert_eq!((kept.as_str(), wal), ("b3", vec![(1, 0, 81)]));
 }
 
 #[test]
-fn a_backup_that_lacks_wal_does_not_count_and_is_waited_for() {
-    let mut scene = week();
+fn incomplete_backup_is_kept_but_not_counted() {
+    let mut fixture = week();
     let segments = [(1, 0..=153), (1, 155..=167)];
-    scene.inventory = written(made_of(&segments, &[]));
-    let (kept, wal) = scene.outcome(&last(1));
+    fixture.inventory = with_hourly_timestamps(inventory_with(&segments, &[]));
+    let (kept, wal) = fixture.outcome(&last(1));
     assert_eq!(
         (kept.as_str(), wal),
         ("b5 b6", vec![(1, 0, 129)]),
         "b6 lacks segment 154"
     );
-    scene.now_hour += 10 * DAY;
-    assert_eq!(scene.outcome(&last(1)).0, "b5 b6", "nothing newer is complete");
-    scene.backups.push(backup("b7", 1, 160));
-    assert_eq!(scene.outcome(&last(1)).0, "b7");
+    fixture.now_hour += 10 * HOURS_PER_DAY;
+    assert_eq!(fixture.outcome(&last(1)).0, "b5 b6", "nothing newer is complete");
+    fixture.backups.push(backup("b7", 1, 160));
+    assert_eq!(fixture.outcome(&last(1)).0, "b7");
 }
 
 #[test]
-fn without_a_complete_backup_nothing_goes() {
-    let mut scene = week();
-    scene.inventory = written(made_of(&[(1, 161..=167)], &[]));
-    scene.now_hour += 1000 * DAY;
-    let (kept, wal) = scene.outcome(&last(1));
+fn nothing_expires_without_a_complete_backup() {
+    let mut fixture = week();
+    fixture.inventory = with_hourly_timestamps(inventory_with(&[(1, 161..=167)], &[]));
+    fixture.now_hour += 1000 * HOURS_PER_DAY;
+    let (kept, wal) = fixture.outcome(&last(1));
     assert_eq!((kept.as_str(), wal), ("b0 b1 b2 b3 b4 b5 b6", vec![]));
-    scene.backups.clear();
-    assert_eq!(scene.outcome(&last(1)), (String::new(), vec![]));
+    fixture.backups.clear();
+    assert_eq!(fixture.outcome(&last(1)), (String::new(), vec![]));
 }
 
 #[test]
-fn wal_that_was_stored_after_the_window_began_stays() {
-    let mut scene = week();
+fn keeps_wal_archived_after_window_began() {
+    let mut fixture = week();
     // A standby archived an old segment late.
-    scene.inventory.written_ms.insert((TimelineId(1), 3), 160 * HOUR);
-    let (_, wal) = scene.outcome(&last(1));
+    fixture.inventory.written_ms.insert((TimelineId(1), 3), 160 * HOUR);
+    let (_, wal) = fixture.outcome(&last(1));
     assert_eq!(wal, [(1, 0, 2), (1, 4, 153)]);
 }
 
@@ -406,12 +406,12 @@ fn wal_that_was_stored_after_the_window_began_stays() {
 fn windows_show_what_can_be_restored() {
     let second: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
     let backups = vec![backup("a", 1, 10), backup("b", 1, 30), backup("c", 2, 50)];
-    let inventory = written(made_of(
+    let inventory = with_hourly_timestamps(inventory_with(
         &[(1, 10..=10), (1, 30..=39), (2, 40..=59)],
         &[(2, second)],
     ));
     let found = windows(&backups, &inventory);
-    let shown: Vec<(u32, i64, Option<i64>, String)> = found
+    let summary: Vec<(u32, i64, Option<i64>, String)> = found
         .iter()
         .map(|window| {
             let hours = |ms: i64| ms / HOUR;
@@ -424,7 +424,7 @@ fn windows_show_what_can_be_restored() {
         })
         .collect();
     assert_eq!(
-        shown,
+        summary,
         [
             (1, 10, Some(11), "a".to_owned()),
             (2, 30, Some(60), "b c".to_owned())
@@ -433,17 +433,17 @@ fn windows_show_what_can_be_restored() {
 }
 
 #[test]
-fn backups_from_before_a_major_upgrade_expire_as_the_new_version_takes_backups() {
-    let upgraded = |days: i64, policy: &Policy| {
-        let mut scene = week();
-        let newest = scene.backups[6].clone();
-        let later = (1..=days).map(|day| Catalogue {
+fn pre_upgrade_backups_expire_as_successor_takes_backups() {
+    let upgraded = |days: i64, policy: &RetentionPolicy| {
+        let mut fixture = week();
+        let newest = fixture.backups[6].clone();
+        let later = (1..=days).map(|day| BackupMetadata {
             ended_ms: newest.ended_ms + 24 * HOUR * day,
             ..newest.clone()
         });
-        scene.successors = later.collect();
-        scene.now_hour += 24 * days.unsigned_abs();
-        scene.outcome(policy)
+        fixture.successors = later.collect();
+        fixture.now_hour += 24 * days.unsigned_abs();
+        fixture.outcome(policy)
     };
     assert_eq!(upgraded(1, &last(3)).0, "b5 b6");
     assert_eq!(upgraded(3, &last(3)), (String::new(), vec![(1, 0, 167)]));
@@ -454,5 +454,5 @@ fn backups_from_before_a_major_upgrade_expire_as_the_new_version_takes_backups()
         "the window begins before the new version's first backup"
     );
     assert_eq!(upgraded(4, &within("3d")).0, "");
-    assert_eq!(upgraded(2, &Policy { daily: 4, ..last(1) }).0, "b5 b6");
+    assert_eq!(upgraded(2, &RetentionPolicy { daily: 4, ..last(1) }).0, "b5 b6");
 }

@@ -1,13 +1,13 @@
 //! Computes restore windows: the time ranges to which point-in-time recovery is possible.
 
-use crate::catalogue::{Catalogue, complete};
+use crate::backup_metadata::{BackupMetadata, complete_backups};
 use crate::inventory::Inventory;
 use agent_core::pg::{Lsn, TimelineId};
 use serde::Serialize;
 
 /// A time range in one timeline history, every point of which can be restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Window {
+pub struct RestoreWindow {
     /// The timeline on which the window ends.
     pub timeline: TimelineId,
     /// The end of the window's first backup, in Unix milliseconds.
@@ -25,36 +25,36 @@ pub struct Window {
 
 /// Returns the restore windows, sorted by start time. A backup whose later WAL has been deleted forms its own window.
 #[must_use]
-pub fn windows(backups: &[Catalogue], inventory: &Inventory) -> Vec<Window> {
-    let whole = complete(backups, inventory);
+pub fn windows(backups: &[BackupMetadata], inventory: &Inventory) -> Vec<RestoreWindow> {
+    let restorable = complete_backups(backups, inventory);
     let timelines = inventory.timelines();
-    let mut found: Vec<Window> = Vec::new();
+    let mut found: Vec<RestoreWindow> = Vec::new();
     for timeline in &timelines {
-        let mut of_line: Vec<Window> = Vec::new();
-        let reaching = whole.iter().filter(|entry| entry.reaches(inventory, *timeline));
+        let mut timeline_windows: Vec<RestoreWindow> = Vec::new();
+        let reaching = restorable.iter().filter(|entry| entry.can_reach(inventory, *timeline));
         for entry in reaching {
-            let spans = inventory.line_of(entry.origin(inventory), entry.start, *timeline);
-            let Some(reach) = spans.and_then(|spans| inventory.reach(&spans)) else {
+            let spans = inventory.recovery_ranges(entry.start_timeline(inventory), entry.start, *timeline);
+            let Some(reach) = spans.and_then(|spans| inventory.last_reachable_segment(&spans)) else {
                 continue;
             };
             // Report each window only under the timeline on which it ends.
-            if reach.0 != *timeline || goes_on(entry, inventory, *timeline, reach.1) {
+            if reach.0 != *timeline || continues_on_later_timeline(entry, inventory, *timeline, reach.1) {
                 continue;
             }
-            match of_line.iter_mut().find(|window| window.reach == reach.1) {
+            match timeline_windows.iter_mut().find(|window| window.reach == reach.1) {
                 Some(window) => window.backups.push(entry.id.clone()),
-                None => of_line.push(Window {
+                None => timeline_windows.push(RestoreWindow {
                     timeline: *timeline,
                     from_ms: entry.ended_ms,
                     from_lsn: entry.stop,
-                    to: inventory.name_of(reach.0, reach.1),
+                    to: inventory.segment_name(reach.0, reach.1),
                     to_ms: inventory.written_ms.get(&reach).copied(),
                     backups: vec![entry.id.clone()],
                     reach: reach.1,
                 }),
             }
         }
-        found.extend(of_line);
+        found.extend(timeline_windows);
     }
     found.sort_by_key(|window| (window.from_ms, window.timeline));
     found
@@ -62,15 +62,15 @@ pub fn windows(backups: &[Catalogue], inventory: &Inventory) -> Vec<Window> {
 
 /// Returns whether recovery from `entry` can replay `timeline` through segment `reach` and continue on a later
 /// timeline.
-fn goes_on(entry: &Catalogue, inventory: &Inventory, timeline: TimelineId, reach: u64) -> bool {
+fn continues_on_later_timeline(entry: &BackupMetadata, inventory: &Inventory, timeline: TimelineId, reach: u64) -> bool {
     let later = inventory.histories.keys().filter(|later| **later != timeline);
     later
-        .filter(|later| entry.reaches(inventory, **later))
-        .filter_map(|later| inventory.line_of(entry.origin(inventory), entry.start, *later))
+        .filter(|later| entry.can_reach(inventory, **later))
+        .filter_map(|later| inventory.recovery_ranges(entry.start_timeline(inventory), entry.start, *later))
         .any(|spans| {
-            let whole = spans
+            let covers = spans
                 .iter()
                 .any(|span| span.timeline == timeline && span.last != u64::MAX && span.last >= reach);
-            whole && inventory.reach(&spans).is_some_and(|(end, _)| end != timeline)
+            covers && inventory.last_reachable_segment(&spans).is_some_and(|(end, _)| end != timeline)
         })
 }

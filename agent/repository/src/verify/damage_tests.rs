@@ -2,16 +2,16 @@
 
 use super::*;
 use crate::adoption::adopt;
-use crate::backup::{BackupFacts, BackupWriter};
+use crate::backup::{BackupIdentity, BackupWriter};
 use crate::config::RepositoryConfig;
 use crate::dump::{Dump, DumpWriter};
 use crate::expiry::expire;
 use crate::keys::is_key_of;
 use crate::rekey::rekey;
-use crate::retention::{Age, Policy};
-use crate::survey::survey;
+use crate::retention::{RetentionPeriod, RetentionPolicy};
+use crate::inspect::inspect;
 use crate::tar;
-use crate::wal::{Source, WalFileContent};
+use crate::wal::{WalSource, WalFileContent};
 use crate::wal_name::{Segment, WalName};
 use crate::{Secret, page_header};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
@@ -21,8 +21,8 @@ use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
 
-fn line() -> Line {
-    Line::new("demo", SystemId(77))
+fn incarnation() -> IncarnationKey {
+    IncarnationKey::new("demo", SystemId(77))
 }
 
 fn segment_name(number: u64) -> String {
@@ -30,46 +30,46 @@ fn segment_name(number: u64) -> String {
 }
 
 fn segment_key(number: u64) -> String {
-    line().segment_key(&segment_name(number))
+    incarnation().segment_key(&segment_name(number))
 }
 
-struct Rig {
-    folder: TempDir,
+struct Fixture {
+    dir: TempDir,
     configs: Vec<RepositoryConfig>,
     repositories: Vec<Repository>,
 }
 
-impl Rig {
+impl Fixture {
     /// Creates two repositories with one backup and segments 3 to 8. The second is encrypted.
-    async fn new() -> Rig {
-        let folder = tempfile::tempdir().expect("a folder");
+    async fn new() -> Fixture {
+        let dir = tempfile::tempdir().expect("a folder");
         let mut configs = Vec::new();
         for name in ["near", "far"] {
-            let place = folder.path().join(name);
-            fs::create_dir(&place).expect("a folder");
-            configs.push(RepositoryConfig::directory(name, place));
+            let location = dir.path().join(name);
+            fs::create_dir(&location).expect("a folder");
+            configs.push(RepositoryConfig::directory(name, location));
         }
-        let key = folder.path().join("key");
+        let key = dir.path().join("key");
         fs::write(&key, "0f".repeat(32)).expect("a key");
         configs[1].key_file = Some(key);
         let mut repositories = Vec::new();
         for config in &configs {
             repositories.push(Repository::open_to_write(config, None).await.expect("opens"));
         }
-        let rig = Rig {
-            folder,
+        let fixture = Fixture {
+            dir,
             configs,
             repositories,
         };
-        for repository in &rig.repositories {
-            let repository = repository.for_wal(&line()).await.expect("has a key");
+        for repository in &fixture.repositories {
+            let repository = repository.with_wal_data_key(&incarnation()).await.expect("has a key");
             for number in 3..=8 {
                 let segment = Segment::numbered(TimelineId(1), number, MIB);
                 let content = page_header::tests::segment_file(segment, 77, 9);
                 let file = WalFileContent::check(WalName::Segment(segment), SystemId(77), content)
                     .expect("a segment");
-                let source = Source {
-                    line: line(),
+                let source = WalSource {
+                    incarnation: incarnation(),
                     node: "n1".to_owned(),
                     epoch: 1,
                     now: String::new(),
@@ -78,8 +78,8 @@ impl Rig {
                 repository.put_wal(&file, &source).await.expect("is put");
             }
         }
-        rig.back_up("b1", b"15\n").await;
-        rig
+        fixture.back_up("b1", b"15\n").await;
+        fixture
     }
 
     async fn back_up(&self, id: &str, version: &[u8]) {
@@ -102,9 +102,9 @@ impl Rig {
             vec![0; 1024],
         ]
         .concat();
-        let facts = BackupFacts {
+        let identity = BackupIdentity {
             id: id.to_owned(),
-            line: line(),
+            incarnation: incarnation(),
             system_id: SystemId(77),
             node: "n1".to_owned(),
             from_standby: true,
@@ -113,7 +113,7 @@ impl Rig {
             begun_ms: 1,
             parent: None,
         };
-        let mut writer = BackupWriter::begin(&self.repositories, facts)
+        let mut writer = BackupWriter::begin(&self.repositories, identity)
             .await
             .expect("begins");
         writer.write(&archive).await.expect("takes it");
@@ -121,54 +121,54 @@ impl Rig {
     }
 
     fn path(&self, repository: usize, key: &str) -> PathBuf {
-        self.folder.path().join(&self.configs[repository].name).join(key)
+        self.dir.path().join(&self.configs[repository].name).join(key)
     }
 
     async fn open(&self, repository: usize) -> Repository {
         Repository::open(&self.configs[repository]).await.expect("opens")
     }
 
-    async fn verify(&self, repository: usize) -> Verified {
+    async fn verify(&self, repository: usize) -> VerifyReport {
         let opened = self.open(repository).await;
-        verify(&opened, &line(), None, None, |_, _| {})
+        verify(&opened, &incarnation(), None, None, |_, _| {})
             .await
             .expect("is read")
     }
 
-    async fn mend(&self, repository: usize, findings: &mut [Finding]) -> u64 {
+    async fn repair_findings(&self, repository: usize, findings: &mut [Finding]) -> u64 {
         let sources = [self.open(0).await, self.open(1).await];
-        mend(&sources[repository], &line(), &sources, findings)
+        repair(&sources[repository], &incarnation(), &sources, findings)
             .await
             .expect("takes it")
     }
 }
 
-fn shown(verified: &Verified) -> Vec<(String, Wrong)> {
-    let found = verified.findings.iter();
+fn defects(report: &VerifyReport) -> Vec<(String, DefectKind)> {
+    let found = report.findings.iter();
     found
         .map(|finding| (finding.key.clone(), finding.wrong))
         .collect()
 }
 
 #[tokio::test]
-async fn a_repository_that_is_whole_has_no_findings() {
-    let rig = Rig::new().await;
+async fn intact_repository_has_no_findings() {
+    let fixture = Fixture::new().await;
     for repository in [0, 1] {
-        let opened = rig.open(repository).await;
-        let mut told = (0, 0);
-        let verified = verify(&opened, &line(), None, None, |done, all| told = (done, all))
+        let opened = fixture.open(repository).await;
+        let mut progress = (0, 0);
+        let report = verify(&opened, &incarnation(), None, None, |done, all| progress = (done, all))
             .await
             .expect("is read");
-        assert_eq!(shown(&verified), []);
-        assert_eq!((verified.backups, verified.objects), (1, verified.all_objects));
-        assert_eq!(told, (verified.stored_bytes, verified.stored_bytes));
-        let one = verify(&opened, &line(), None, Some("b1"), |_, _| {})
+        assert_eq!(defects(&report), []);
+        assert_eq!((report.backups, report.objects), (1, report.all_objects));
+        assert_eq!(progress, (report.stored_bytes, report.stored_bytes));
+        let one = verify(&opened, &incarnation(), None, Some("b1"), |_, _| {})
             .await
             .expect("is read");
         // Two parts with their indexes, the metadata, the manifest, the file list, and segments 4 and 5.
-        assert_eq!((one.objects, shown(&one)), (9, vec![]));
+        assert_eq!((one.objects, defects(&one)), (9, vec![]));
         assert!(
-            verify(&opened, &line(), None, Some("b2"), |_, _| {})
+            verify(&opened, &incarnation(), None, Some("b2"), |_, _| {})
                 .await
                 .is_err()
         );
@@ -176,11 +176,11 @@ async fn a_repository_that_is_whole_has_no_findings() {
 }
 
 #[tokio::test]
-async fn every_kind_of_damage_is_found_and_mended_from_the_other_repository() {
-    let part = line().part("b1", 1);
-    let keys = [segment_key(5), part, line().backup("b1"), line().manifest("b1")];
-    type Harm = fn(&mut Vec<u8>);
-    let harms: [(&str, Harm); 3] = [
+async fn detects_and_repairs_every_kind_of_damage() {
+    let part = incarnation().part("b1", 1);
+    let keys = [segment_key(5), part, incarnation().backup("b1"), incarnation().manifest("b1")];
+    type Corruption = fn(&mut Vec<u8>);
+    let corruptions: [(&str, Corruption); 3] = [
         ("a bad byte", |object| {
             let at = object.len() - 20;
             object[at] ^= 1;
@@ -188,213 +188,213 @@ async fn every_kind_of_damage_is_found_and_mended_from_the_other_repository() {
         ("cut off", |object| object.truncate(object.len() / 2)),
         ("empty", Vec::clear),
     ];
-    let rig = Rig::new().await;
+    let fixture = Fixture::new().await;
     for repository in [0, 1] {
         for key in &keys {
-            for (what, harm) in &harms {
-                let path = rig.path(repository, key);
-                let whole = fs::read(&path).expect("is there");
-                let mut object = whole.clone();
-                harm(&mut object);
+            for (case, corrupt) in &corruptions {
+                let path = fixture.path(repository, key);
+                let intact = fs::read(&path).expect("is there");
+                let mut object = intact.clone();
+                corrupt(&mut object);
                 fs::write(&path, object).expect("is written");
-                let mut verified = rig.verify(repository).await;
+                let mut report = fixture.verify(repository).await;
                 assert!(
-                    shown(&verified).contains(&(key.clone(), Wrong::Damaged)),
-                    "{what} of {key}: {:?}",
-                    verified.findings
+                    defects(&report).contains(&(key.clone(), DefectKind::Damaged)),
+                    "{case} of {key}: {:?}",
+                    report.findings
                 );
                 assert_eq!(
-                    rig.mend(repository, &mut verified.findings).await,
+                    fixture.repair_findings(repository, &mut report.findings).await,
                     1,
-                    "{what} of {key}"
+                    "{case} of {key}"
                 );
-                assert_eq!(shown(&rig.verify(repository).await), [], "{what} of {key}");
+                assert_eq!(defects(&fixture.verify(repository).await), [], "{case} of {key}");
             }
             // Now delete the object. Lost metadata is undetectable: the backup simply no longer exists.
             if key.ends_with("/backup") || key.ends_with("/manifest") {
                 continue;
             }
-            fs::remove_file(rig.path(repository, key)).expect("is there");
-            let mut verified = rig.verify(repository).await;
-            assert_eq!(shown(&verified), [(key.clone(), Wrong::Missing)]);
-            assert_eq!(rig.mend(repository, &mut verified.findings).await, 1, "{key}");
-            assert_eq!(shown(&rig.verify(repository).await), [], "{key}");
+            fs::remove_file(fixture.path(repository, key)).expect("is there");
+            let mut report = fixture.verify(repository).await;
+            assert_eq!(defects(&report), [(key.clone(), DefectKind::Missing)]);
+            assert_eq!(fixture.repair_findings(repository, &mut report.findings).await, 1, "{key}");
+            assert_eq!(defects(&fixture.verify(repository).await), [], "{key}");
         }
     }
 }
 
 #[tokio::test]
-async fn what_differs_in_two_repositories_is_not_mended() {
-    let rig = Rig::new().await;
+async fn does_not_repair_from_different_content() {
+    let fixture = Fixture::new().await;
     // The other repository has different content under that name, and the damaged object's header still has the
     // original hash.
     let other = Segment::numbered(TimelineId(1), 5, MIB);
     let content = page_header::tests::segment_file(other, 77, 1);
-    fs::remove_file(rig.path(1, &segment_key(5))).expect("is there");
+    fs::remove_file(fixture.path(1, &segment_key(5))).expect("is there");
     let file = WalFileContent::check(WalName::Segment(other), SystemId(77), content).expect("a segment");
-    let source = Source {
-        line: line(),
+    let source = WalSource {
+        incarnation: incarnation(),
         node: "n2".to_owned(),
         epoch: 2,
         now: String::new(),
         diverged: false,
     };
-    let archiver = rig.repositories[1].for_wal(&line()).await.expect("has the key");
+    let archiver = fixture.repositories[1].with_wal_data_key(&incarnation()).await.expect("has the key");
     archiver.put_wal(&file, &source).await.expect("is put");
-    let path = rig.path(0, &segment_key(5));
+    let path = fixture.path(0, &segment_key(5));
     let mut object = fs::read(&path).expect("is there");
     let at = object.len() - 20;
     object[at] ^= 1;
     fs::write(&path, &object).expect("is written");
-    let mut verified = rig.verify(0).await;
-    assert_eq!(rig.mend(0, &mut verified.findings).await, 0);
+    let mut report = fixture.verify(0).await;
+    assert_eq!(fixture.repair_findings(0, &mut report.findings).await, 0);
     assert_eq!(fs::read(&path).expect("is there"), object, "it was not touched");
 }
 
 #[tokio::test]
-async fn an_exchanged_segment_a_hole_and_an_unsound_archive_are_found() {
-    let rig = Rig::new().await;
-    fs::copy(rig.path(0, &segment_key(3)), rig.path(0, &segment_key(6))).expect("is copied");
-    fs::remove_file(rig.path(0, &segment_key(7))).expect("is there");
+async fn detects_misnamed_segment_gap_and_invalid_archive() {
+    let fixture = Fixture::new().await;
+    fs::copy(fixture.path(0, &segment_key(3)), fixture.path(0, &segment_key(6))).expect("is copied");
+    fs::remove_file(fixture.path(0, &segment_key(7))).expect("is there");
     // This backup's files did not match its manifest even when it was written.
-    rig.back_up("b2", b"16\n").await;
-    let mut verified = rig.verify(0).await;
+    fixture.back_up("b2", b"16\n").await;
+    let mut report = fixture.verify(0).await;
     let mut expected = [
-        (line().backup("b2"), Wrong::Unsound),
-        (segment_key(6), Wrong::Misnamed),
-        (segment_key(7), Wrong::Missing),
+        (incarnation().backup("b2"), DefectKind::Unsound),
+        (segment_key(6), DefectKind::Misnamed),
+        (segment_key(7), DefectKind::Missing),
     ];
     expected.sort();
-    assert_eq!(shown(&verified), expected);
-    assert_eq!(rig.mend(0, &mut verified.findings).await, 2);
+    assert_eq!(defects(&report), expected);
+    assert_eq!(fixture.repair_findings(0, &mut report.findings).await, 2);
     assert_eq!(
-        shown(&rig.verify(0).await),
-        [(line().backup("b2"), Wrong::Unsound)]
+        defects(&fixture.verify(0).await),
+        [(incarnation().backup("b2"), DefectKind::Unsound)]
     );
 }
 
 #[tokio::test]
-async fn without_its_data_key_everything_is_unreadable_and_mended_with_a_new_one() {
-    let rig = Rig::new().await;
-    let keys = fs::read_dir(rig.path(1, &line().keys())).expect("keys");
+async fn repairs_objects_whose_data_key_is_lost() {
+    let fixture = Fixture::new().await;
+    let keys = fs::read_dir(fixture.path(1, &incarnation().keys())).expect("keys");
     for key in keys.flatten() {
         fs::remove_file(key.path()).expect("is there");
     }
-    let mut verified = rig.verify(1).await;
+    let mut report = fixture.verify(1).await;
     assert!(
-        verified
+        report
             .findings
             .iter()
-            .all(|finding| finding.wrong == Wrong::Unreadable)
+            .all(|finding| finding.wrong == DefectKind::Unreadable)
     );
     // The first pass repairs six segments and the metadata, which is needed to check the parts.
-    let first = rig.mend(1, &mut verified.findings).await;
+    let first = fixture.repair_findings(1, &mut report.findings).await;
     assert!(first >= 7, "{first}");
-    let mut again = rig.verify(1).await;
-    rig.mend(1, &mut again.findings).await;
-    assert_eq!(shown(&rig.verify(1).await), []);
+    let mut again = fixture.verify(1).await;
+    fixture.repair_findings(1, &mut again.findings).await;
+    assert_eq!(defects(&fixture.verify(1).await), []);
 }
 
 #[tokio::test]
-async fn what_a_deletion_that_broke_off_has_left_is_no_damage() {
-    let rig = Rig::new().await;
-    let of = Dump::begun("dump-1", &line());
-    let mut writer = DumpWriter::begin(&rig.repositories, &line(), of)
+async fn interrupted_deletion_is_not_reported_as_damage() {
+    let fixture = Fixture::new().await;
+    let metadata = Dump::new("dump-1", &incarnation());
+    let mut writer = DumpWriter::begin(&fixture.repositories, &incarnation(), metadata)
         .await
         .expect("begins");
     writer.write(b"rows").await.expect("takes it");
     writer.finish(3).await.expect("is finished");
-    let keys = || fs::read_dir(rig.path(1, &line().keys())).expect("keys").flatten();
-    for (entry, id) in [(line().backup("b1"), "b1"), (line().dump("dump-1"), "dump-1")] {
-        let its: Vec<PathBuf> = keys()
+    let keys = || fs::read_dir(fixture.path(1, &incarnation().keys())).expect("keys").flatten();
+    for (entry, id) in [(incarnation().backup("b1"), "b1"), (incarnation().dump("dump-1"), "dump-1")] {
+        let matching: Vec<PathBuf> = keys()
             .map(|key| key.path())
             .filter(|path| is_key_of(&path.to_string_lossy(), id))
             .collect();
-        assert_eq!(its.len(), 1, "{id}");
-        let (held, aside) = (&its[0], rig.folder.path().join(id));
-        fs::rename(held, &aside).expect("is there");
-        let found = shown(&rig.verify(1).await);
+        assert_eq!(matching.len(), 1, "{id}");
+        let (key_path, aside) = (&matching[0], fixture.dir.path().join(id));
+        fs::rename(key_path, &aside).expect("is there");
+        let found = defects(&fixture.verify(1).await);
         assert!(
-            found.contains(&(entry.clone(), Wrong::Unreadable)),
+            found.contains(&(entry.clone(), DefectKind::Unreadable)),
             "{found:?}: the metadata still exists"
         );
-        fs::remove_file(rig.path(1, &entry)).expect("is there");
-        assert_eq!(shown(&rig.verify(1).await), [], "{id}");
+        fs::remove_file(fixture.path(1, &entry)).expect("is there");
+        assert_eq!(defects(&fixture.verify(1).await), [], "{id}");
     }
 }
 
 #[tokio::test]
-async fn a_repository_is_surveyed_adopted_and_given_a_new_key() {
-    let rig = Rig::new().await;
-    fs::write(rig.path(0, "demo/77/wal/00000001/00000000/x#12"), "half").expect("is written");
-    fs::write(rig.path(0, "lost+found"), "").expect("is written");
-    let seen = survey(&rig.configs[0]).await.expect("is read");
-    assert_eq!(seen.id.as_deref(), Some(rig.repositories[0].id()));
-    assert_eq!(seen.strange, ["lost+found"]);
-    assert_eq!(seen.temporary.len(), 1);
-    assert_eq!((seen.lines.len(), seen.lines[0].heaps["wal"].objects), (1, 6));
-    let far = survey(&rig.configs[1]).await.expect("is read");
+async fn inspects_adopts_and_rekeys_repository() {
+    let fixture = Fixture::new().await;
+    fs::write(fixture.path(0, "demo/77/wal/00000001/00000000/x#12"), "half").expect("is written");
+    fs::write(fixture.path(0, "lost+found"), "").expect("is written");
+    let summary = inspect(&fixture.configs[0]).await.expect("is read");
+    assert_eq!(summary.id.as_deref(), Some(fixture.repositories[0].id()));
+    assert_eq!(summary.strange, ["lost+found"]);
+    assert_eq!(summary.temporary.len(), 1);
+    assert_eq!((summary.lines.len(), summary.lines[0].heaps["wal"].objects), (1, 6));
+    let far = inspect(&fixture.configs[1]).await.expect("is read");
     let ours = Secret::parse(&"0f".repeat(32)).expect("a key");
     assert_eq!(far.lines[0].keys, BTreeMap::from([(ours.id(), 2)]));
 
     // Adopt the repository after its marker is lost.
-    let id = rig.repositories[0].id().to_owned();
+    let id = fixture.repositories[0].id().to_owned();
     assert_eq!(
-        adopt(&rig.configs[0], None).await.expect("is one"),
+        adopt(&fixture.configs[0], None).await.expect("is one"),
         (id.clone(), false)
     );
     assert!(
-        adopt(&rig.configs[0], Some("abcd")).await.is_err(),
+        adopt(&fixture.configs[0], Some("abcd")).await.is_err(),
         "it has another id"
     );
-    fs::remove_file(rig.path(0, "repository.json")).expect("is there");
-    assert!(Repository::open(&rig.configs[0]).await.is_err());
-    assert!(adopt(&rig.configs[0], Some("../x")).await.is_err());
+    fs::remove_file(fixture.path(0, "repository.json")).expect("is there");
+    assert!(Repository::open(&fixture.configs[0]).await.is_err());
+    assert!(adopt(&fixture.configs[0], Some("../x")).await.is_err());
     assert_eq!(
-        adopt(&rig.configs[0], Some(&id)).await.expect("adopts"),
+        adopt(&fixture.configs[0], Some(&id)).await.expect("adopts"),
         (id.clone(), true)
     );
-    assert_eq!(rig.open(0).await.id(), id);
-    let empty = rig.folder.path().join("empty");
+    assert_eq!(fixture.open(0).await.id(), id);
+    let empty = fixture.dir.path().join("empty");
     fs::create_dir(&empty).expect("a folder");
     let nothing = adopt(&RepositoryConfig::directory("empty", empty), None).await;
     assert!(nothing.is_err(), "an empty mount point is no lost repository");
 
     // Change the repository key.
-    let mut renewed = rig.configs[1].clone();
-    let file = rig.folder.path().join("new key");
+    let mut new_config = fixture.configs[1].clone();
+    let file = fixture.dir.path().join("new key");
     fs::write(&file, "1f".repeat(32)).expect("a key");
-    renewed.key_file = Some(file);
+    new_config.key_file = Some(file);
     let wrong = Secret::parse(&"2f".repeat(32)).expect("a key");
-    assert!(rekey(&renewed, &wrong, |_| {}).await.is_err());
-    let done = rekey(&renewed, &ours, |_| {}).await.expect("is changed");
+    assert!(rekey(&new_config, &wrong, |_| {}).await.is_err());
+    let done = rekey(&new_config, &ours, |_| {}).await.expect("is changed");
     assert_eq!((done.changed, done.already), (2, 0));
-    let again = rekey(&renewed, &ours, |_| {}).await.expect("is repeated");
+    let again = rekey(&new_config, &ours, |_| {}).await.expect("is repeated");
     assert_eq!((again.changed, again.already), (0, 2));
-    let opened = Repository::open(&renewed).await.expect("opens");
-    let verified = verify(&opened, &line(), None, None, |_, _| {})
+    let opened = Repository::open(&new_config).await.expect("opens");
+    let report = verify(&opened, &incarnation(), None, None, |_, _| {})
         .await
         .expect("is read");
-    assert_eq!(shown(&verified), []);
+    assert_eq!(defects(&report), []);
     assert!(
-        !shown(&rig.verify(1).await).is_empty(),
+        !defects(&fixture.verify(1).await).is_empty(),
         "the old key opens nothing any more"
     );
 }
 
 #[tokio::test]
-async fn expiry_takes_the_data_keys_of_what_goes_and_no_others() {
-    let rig = Rig::new().await;
-    rig.back_up("b1-0123456789abcdef", b"15\n").await;
-    rig.back_up("b2", b"15\n").await;
-    let opened = rig.open(1).await;
-    let policy = Policy {
+async fn expiry_deletes_only_keys_of_expired_backups() {
+    let fixture = Fixture::new().await;
+    fixture.back_up("b1-0123456789abcdef", b"15\n").await;
+    fixture.back_up("b2", b"15\n").await;
+    let opened = fixture.open(1).await;
+    let policy = RetentionPolicy {
         last: Some(1),
-        grace: Age { ms: 0 },
-        ..Policy::default()
+        grace: RetentionPeriod { ms: 0 },
+        ..RetentionPolicy::default()
     };
     // All three ended at the same time, so `last` keeps them all, and a calendar rule keeps the last by ID.
-    let done = expire(&opened, &line(), &policy, i64::MAX / 2, &[], false)
+    let done = expire(&opened, &incarnation(), &policy, i64::MAX / 2, &[], false)
         .await
         .expect("runs");
     assert_eq!(
@@ -402,57 +402,57 @@ async fn expiry_takes_the_data_keys_of_what_goes_and_no_others() {
         Vec::<String>::new(),
         "none is newer than the others"
     );
-    let daily = Policy {
+    let daily = RetentionPolicy {
         last: None,
         yearly: 1,
         ..policy
     };
-    let done = expire(&opened, &line(), &daily, i64::MAX / 2, &[], false)
+    let done = expire(&opened, &incarnation(), &daily, i64::MAX / 2, &[], false)
         .await
         .expect("runs");
     assert_eq!(done.deleted.backups.len(), 2, "{done:?}");
-    assert_eq!(shown(&rig.verify(1).await), []);
-    let keys = fs::read_dir(rig.path(1, &line().keys())).expect("keys").count();
+    assert_eq!(defects(&fixture.verify(1).await), []);
+    let keys = fs::read_dir(fixture.path(1, &incarnation().keys())).expect("keys").count();
     assert_eq!(keys, 2, "one for WAL, and the backup's own");
 }
 
 #[tokio::test]
-async fn a_backup_whose_writer_died_between_the_repositories_is_taken_up() {
-    let rig = Rig::new().await;
+async fn finishes_backup_with_metadata_in_one_repository() {
+    let fixture = Fixture::new().await;
     let (id, ids) = ("b1", ["b0".to_owned(), "b1".to_owned()]);
-    let taken = async || {
-        let taken = crate::take_up(&rig.repositories, &line(), &ids).await;
-        taken.expect("answers").map(|entry| entry.id)
+    let finish = async || {
+        let finish = crate::finish_backup(&fixture.repositories, &incarnation(), &ids).await;
+        finish.expect("answers").map(|entry| entry.id)
     };
-    let lose = |key: String| fs::remove_file(rig.path(1, &key)).expect("it was there");
-    assert_eq!(taken().await.as_deref(), Some(id), "it is everywhere");
-    lose(line().backup(id));
-    assert_eq!(taken().await.as_deref(), Some(id));
-    let entry = crate::backups(&rig.repositories[1], &line())
+    let delete_from_second = |key: String| fs::remove_file(fixture.path(1, &key)).expect("it was there");
+    assert_eq!(finish().await.as_deref(), Some(id), "it is everywhere");
+    delete_from_second(incarnation().backup(id));
+    assert_eq!(finish().await.as_deref(), Some(id));
+    let entry = crate::backups(&fixture.repositories[1], &incarnation())
         .await
         .expect("lists")
         .remove(0);
     assert_eq!(
-        crate::backups(&rig.repositories[0], &line())
+        crate::backups(&fixture.repositories[0], &incarnation())
             .await
             .expect("lists"),
         [entry]
     );
     // Retention has begun to delete the backup.
-    lose(line().backup(id));
-    rig.repositories[1]
-        .create_json(line().sweep(id), crate::Kind::Mark, id, &())
+    delete_from_second(incarnation().backup(id));
+    fixture.repositories[1]
+        .create_json(incarnation().deletion_marker(id), crate::Kind::Mark, id, &())
         .await
         .expect("is marked");
-    assert_eq!(taken().await, None);
-    rig.repositories[1]
-        .delete(&line().sweep(id))
+    assert_eq!(finish().await, None);
+    fixture.repositories[1]
+        .delete(&incarnation().deletion_marker(id))
         .await
         .expect("is deleted");
-    lose(line().part(id, 1));
-    assert_eq!(taken().await, None, "half of it is there");
+    delete_from_second(incarnation().part(id, 1));
+    assert_eq!(finish().await, None, "half of it is there");
     assert_eq!(
-        crate::backups(&rig.repositories[1], &line())
+        crate::backups(&fixture.repositories[1], &incarnation())
             .await
             .expect("lists"),
         []
@@ -460,17 +460,17 @@ async fn a_backup_whose_writer_died_between_the_repositories_is_taken_up() {
 }
 
 #[tokio::test]
-async fn one_damaged_entry_keeps_nobody_from_the_other_backups_and_nothing_is_deleted_meanwhile() {
-    let rig = Rig::new().await;
-    rig.back_up("b2", b"15\n").await;
+async fn damaged_metadata_hides_no_backup_and_blocks_expiry() {
+    let fixture = Fixture::new().await;
+    fixture.back_up("b2", b"15\n").await;
     for repository in [0, 1] {
-        let path = rig.path(repository, &line().backup("b1"));
+        let path = fixture.path(repository, &incarnation().backup("b1"));
         let mut object = fs::read(&path).expect("is there");
         let at = object.len() - 20;
         object[at] ^= 1;
         fs::write(&path, object).expect("is written");
-        let opened = rig.open(repository).await;
-        let (found, damaged) = crate::readable_backups(&opened, &line()).await.expect("lists");
+        let opened = fixture.open(repository).await;
+        let (found, damaged) = crate::readable_backups(&opened, &incarnation()).await.expect("lists");
         assert_eq!(
             found.iter().map(|entry| entry.id.as_str()).collect::<Vec<_>>(),
             ["b2"]
@@ -480,13 +480,13 @@ async fn one_damaged_entry_keeps_nobody_from_the_other_backups_and_nothing_is_de
             "{damaged:?}"
         );
         // Expiry must fail, because the backup's parts would look like the leftovers of an abandoned one.
-        let policy = Policy {
+        let policy = RetentionPolicy {
             last: Some(1),
-            grace: Age { ms: 0 },
-            ..Policy::default()
+            grace: RetentionPeriod { ms: 0 },
+            ..RetentionPolicy::default()
         };
-        let expired = expire(&opened, &line(), &policy, i64::MAX / 2, &[], false).await;
+        let expired = expire(&opened, &incarnation(), &policy, i64::MAX / 2, &[], false).await;
         assert!(matches!(expired, Err(Error::Damaged { .. })), "{expired:?}");
-        assert!(rig.path(repository, &line().part("b1", 0)).exists());
+        assert!(fixture.path(repository, &incarnation().part("b1", 0)).exists());
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 /// Collects the size and checksum of each file as the archive is parsed.
 #[derive(Debug, Default)]
-pub(super) struct Files {
+pub(super) struct ManifestChecker {
     manifest: Vec<u8>,
     length: u64,
     sum: u32,
@@ -16,11 +16,11 @@ pub(super) struct Files {
 #[derive(Deserialize)]
 struct Manifest {
     #[serde(rename = "Files")]
-    files: Vec<Listed>,
+    files: Vec<ManifestEntry>,
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct ManifestEntry {
     #[serde(rename = "Path")]
     path: Option<String>,
     /// The path in hexadecimal, if it is not valid UTF-8.
@@ -34,7 +34,7 @@ struct Listed {
     sum: Option<String>,
 }
 
-impl Files {
+impl ManifestChecker {
     pub(super) fn begin(&mut self) {
         (self.length, self.sum) = (0, 0);
     }
@@ -81,12 +81,12 @@ impl Files {
                 ));
             } else if listed.algorithm.as_deref() == Some("CRC32C") {
                 // PostgreSQL prints the checksum's bytes in memory order.
-                let ours: String = sum
+                let actual: String = sum
                     .to_le_bytes()
                     .iter()
                     .map(|byte| format!("{byte:02x}"))
                     .collect();
-                if listed.sum.as_deref() != Some(ours.as_str()) {
+                if listed.sum.as_deref() != Some(actual.as_str()) {
                     differences.push(format!("\"{path}\" does not match its checksum in the manifest"));
                 }
             }
@@ -100,8 +100,8 @@ mod tests {
     use super::*;
     use crate::tar::EntryKind;
 
-    fn with(manifest: &str) -> Vec<String> {
-        let mut files = Files::default();
+    fn differences_from(manifest: &str) -> Vec<String> {
+        let mut files = ManifestChecker::default();
         for (path, content) in [
             ("PG_VERSION", b"15\n".as_slice()),
             ("pg_wal/000000010000000000000001", b"not listed"),
@@ -120,7 +120,7 @@ mod tests {
         files.differences()
     }
 
-    fn listing(path: &str, bytes: u64, sum: &str) -> String {
+    fn manifest_with(path: &str, bytes: u64, sum: &str) -> String {
         format!(
             r#"{{"Files": [{{"Path": "{path}", "Size": {bytes}, "Last-Modified": "x",
                 "Checksum-Algorithm": "CRC32C", "Checksum": "{sum}"}}]}}"#
@@ -128,18 +128,18 @@ mod tests {
     }
 
     #[test]
-    fn what_the_manifest_lists_must_be_there_as_it_was() {
-        let ours = crc32c::crc32c(b"15\n").to_le_bytes();
-        let ours: String = ours.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(with(&listing("PG_VERSION", 3, &ours)), Vec::<String>::new());
-        for (what, manifest) in [
-            ("size 4", listing("PG_VERSION", 4, &ours)),
-            ("checksum", listing("PG_VERSION", 3, "00000000")),
-            ("missing", listing("global/1", 3, &ours)),
+    fn reports_differences_from_manifest() {
+        let actual = crc32c::crc32c(b"15\n").to_le_bytes();
+        let actual: String = actual.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(differences_from(&manifest_with("PG_VERSION", 3, &actual)), Vec::<String>::new());
+        for (expected, manifest) in [
+            ("size 4", manifest_with("PG_VERSION", 4, &actual)),
+            ("checksum", manifest_with("PG_VERSION", 3, "00000000")),
+            ("missing", manifest_with("global/1", 3, &actual)),
             ("could not parse", "{".to_owned()),
         ] {
-            let found = with(&manifest);
-            assert!(found.len() == 1 && found[0].contains(what), "{what}: {found:?}");
+            let found = differences_from(&manifest);
+            assert!(found.len() == 1 && found[0].contains(expected), "{expected}: {found:?}");
         }
     }
 }

@@ -8,61 +8,61 @@
 //! | file | does |
 //! |---|---|
 //! | `files`, `pages` | what is in a base backup's archive |
-//! | `mend` | a damaged object is replaced by what another repository has |
+//! | `repair` | a damaged object is replaced by what another repository has |
 //! | `plaintext` | unencrypted objects in an encrypted repository |
 
 #[cfg(test)]
 mod damage_tests;
 mod files;
-mod mend;
+mod repair;
 mod pages;
 mod plaintext;
 mod reading;
 
-pub use mend::{mend, mend_segment};
+pub use repair::{repair, repair_segment};
 pub use plaintext::encrypt_in_place;
 
-use crate::catalogue::{Catalogue, chain};
+use crate::backup_metadata::{BackupMetadata, chain};
 use crate::error::Error;
 use crate::inventory::{Inventory, inventory};
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::Listed;
+use crate::store::ListedObject;
 use crate::unreliable::unreliable;
-use reading::Reading;
+use reading::Verifier;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// Selects a different fraction of the objects in each round.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Share {
+pub struct Sample {
     /// Greater than 0 and at most 1.
-    pub part: f64,
+    pub fraction: f64,
     /// The round number, typically the number of the day.
     pub round: u64,
 }
 
-impl Share {
+impl Sample {
     /// Returns whether this round includes an object. Keys are hashed onto a circle, and consecutive rounds cover
     /// consecutive arcs.
-    fn has(self, key: &str) -> bool {
+    fn includes(self, key: &str) -> bool {
         let hash = blake3::hash(key.as_bytes());
         let mut number = [0; 4];
         number.copy_from_slice(&hash.as_bytes()[..4]);
-        let place = f64::from(u32::from_le_bytes(number)) / (f64::from(u32::MAX) + 1.0);
+        let position = f64::from(u32::from_le_bytes(number)) / (f64::from(u32::MAX) + 1.0);
         // Daily rounds fit into 32 bits for eleven million years.
         let round = f64::from(u32::try_from(self.round % u64::from(u32::MAX)).unwrap_or(0));
-        let begin = (round * self.part).fract();
-        let distance = (place - begin).rem_euclid(1.0);
-        distance < self.part
+        let begin = (round * self.fraction).fract();
+        let distance = (position - begin).rem_euclid(1.0);
+        distance < self.fraction
     }
 }
 
 /// The kind of defect that verification has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Wrong {
+pub enum DefectKind {
     /// The object differs from what was written.
     Damaged,
     /// The object should exist but does not.
@@ -77,15 +77,15 @@ pub enum Wrong {
     Unencrypted,
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for DefectKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Wrong::Damaged => "damaged",
-            Wrong::Missing => "missing",
-            Wrong::Misnamed => "misnamed",
-            Wrong::Unsound => "unsound",
-            Wrong::Unreadable => "unreadable",
-            Wrong::Unencrypted => "unencrypted",
+            DefectKind::Damaged => "damaged",
+            DefectKind::Missing => "missing",
+            DefectKind::Misnamed => "misnamed",
+            DefectKind::Unsound => "unsound",
+            DefectKind::Unreadable => "unreadable",
+            DefectKind::Unencrypted => "unencrypted",
         })
     }
 }
@@ -94,7 +94,7 @@ impl fmt::Display for Wrong {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub key: String,
-    pub wrong: Wrong,
+    pub wrong: DefectKind,
     pub why: String,
     /// The repository that the object was repaired from.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -103,7 +103,7 @@ pub struct Finding {
 
 /// The result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Verified {
+pub struct VerifyReport {
     /// The number of objects read.
     pub objects: u64,
     pub stored_bytes: u64,
@@ -128,80 +128,80 @@ pub struct Verified {
 /// Fails if the listing fails or the backup does not exist. Defective objects are reported as findings, not as errors.
 pub async fn verify(
     repository: &Repository,
-    line: &Line,
-    share: Option<Share>,
+    incarnation: &IncarnationKey,
+    sample: Option<Sample>,
     backup: Option<&str>,
     progress: impl FnMut(u64, u64),
-) -> Result<Verified, Error> {
-    let all = repository.list(&line.to_string()).await?;
+) -> Result<VerifyReport, Error> {
+    let all = repository.list(&incarnation.to_string()).await?;
     let mut found = Findings::default();
-    let entries = entries(repository, line, &all, &mut found).await?;
-    let there = match inventory(repository, line).await {
-        Ok(there) => Some(there),
+    let entries = read_metadata(repository, incarnation, &all, &mut found).await?;
+    let archived = match inventory(repository, incarnation).await {
+        Ok(archived) => Some(archived),
         // Gaps cannot be determined without the timeline histories.
         Err(Error::Damaged { key, why, .. }) => {
-            found.add(&key, Wrong::Damaged, why);
+            found.add(&key, DefectKind::Damaged, why);
             None
         }
         Err(error) => return Err(error),
     };
-    let wanted: Vec<&Catalogue> = match backup {
+    let selected: Vec<&BackupMetadata> = match backup {
         None => entries.iter().collect(),
         Some(id) => chain(&entries, id).ok_or_else(|| Error::Refused {
             name: format!("backup \"{id}\""),
             why: "the backup, or a backup that it depends on, is missing or not finished".to_owned(),
         })?,
     };
-    look_for_gaps(line, &all, &entries, &wanted, &mut found);
-    if let Some(there) = &there {
-        look_for_holes(line, there, &wanted, backup.is_none(), &mut found);
+    find_missing_backup_objects(incarnation, &all, &entries, &selected, &mut found);
+    if let Some(archived) = &archived {
+        find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut found);
     }
-    let needed = there
+    let needed = archived
         .as_ref()
-        .map(|there| names_of_wal(there, &wanted))
+        .map(|archived| required_wal_names(archived, &selected))
         .unwrap_or_default();
-    let of_backup = |key: &str| {
-        needed.contains(name_of(key))
-            || wanted
+    let belongs_to_backup = |key: &str| {
+        needed.contains(file_name(key))
+            || selected
                 .iter()
-                .any(|entry| key.starts_with(&format!("{}/", line.backup_folder(&entry.id))))
+                .any(|entry| key.starts_with(&format!("{}/", incarnation.backup_dir(&entry.id))))
     };
-    let chosen: Vec<&Listed> = all
+    let chosen: Vec<&ListedObject> = all
         .iter()
-        .filter(|listed| share.is_none_or(|share| share.has(&listed.key)))
-        .filter(|listed| backup.is_none() || of_backup(&listed.key))
+        .filter(|listed| sample.is_none_or(|sample| sample.includes(&listed.key)))
+        .filter(|listed| backup.is_none() || belongs_to_backup(&listed.key))
         .collect();
-    let verified = Verified {
+    let report = VerifyReport {
         all_objects: all.len() as u64,
         all_stored_bytes: all.iter().map(|listed| listed.bytes).sum(),
-        warnings: wanted
+        warnings: selected
             .iter()
             .filter_map(|entry| Some(unreliable(&entries, &entry.id)?.to_string()))
             .collect(),
-        ..Verified::default()
+        ..VerifyReport::default()
     };
-    let reading = Reading {
+    let verifier = Verifier {
         repository,
-        line,
-        all: chosen.iter().map(|listed| listed.bytes).sum(),
+        incarnation,
+        total_bytes: chosen.iter().map(|listed| listed.bytes).sum(),
         progress,
-        verified,
+        report,
         found,
-        histories: there
+        histories: archived
             .iter()
             .flat_map(|it| it.histories.values().cloned())
             .collect(),
-        last_segments: there
+        last_segments: archived
             .iter()
             .flat_map(|it| &it.segments)
             .filter_map(|(timeline, numbers)| Some((*timeline, *numbers.last()?)))
             .collect(),
     };
     // A sample has only some parts, and files can be checked only in a complete archive.
-    let whole: &[&Catalogue] = if share.is_none() { &wanted } else { &[] };
-    let mut verified = reading.read(&chosen, whole).await;
-    plaintext::find(repository, line, &chosen, &mut verified.findings).await?;
-    Ok(verified)
+    let archives_to_parse: &[&BackupMetadata] = if sample.is_none() { &selected } else { &[] };
+    let mut report = verifier.run(&chosen, archives_to_parse).await;
+    plaintext::find(repository, incarnation, &chosen, &mut report.findings).await?;
+    Ok(report)
 }
 
 /// Collects at most one finding per object.
@@ -211,39 +211,39 @@ struct Findings {
 }
 
 impl Findings {
-    fn add(&mut self, key: &str, wrong: Wrong, why: impl Into<String>) {
+    fn add(&mut self, key: &str, defect: DefectKind, why: impl Into<String>) {
         self.found.entry(key.to_owned()).or_insert_with(|| Finding {
             key: key.to_owned(),
-            wrong,
+            wrong: defect,
             why: why.into(),
             mended_from: None,
         });
     }
 }
 
-async fn entries(
+async fn read_metadata(
     repository: &Repository,
-    line: &Line,
-    all: &[Listed],
+    incarnation: &IncarnationKey,
+    all: &[ListedObject],
     found: &mut Findings,
-) -> Result<Vec<Catalogue>, Error> {
-    let mut entries: Vec<Catalogue> = Vec::new();
-    let folder = format!("{}/", line.backups());
-    let of_entries = all
+) -> Result<Vec<BackupMetadata>, Error> {
+    let mut entries: Vec<BackupMetadata> = Vec::new();
+    let dir = format!("{}/", incarnation.backups());
+    let metadata_objects = all
         .iter()
-        .filter(|listed| listed.key.starts_with(&folder) && listed.key.ends_with("/backup"));
-    for listed in of_entries {
-        match repository.read_json::<Catalogue>(&listed.key).await {
-            Ok(entry) if listed.key == line.backup(&entry.id) => entries.push(entry),
+        .filter(|listed| listed.key.starts_with(&dir) && listed.key.ends_with("/backup"));
+    for listed in metadata_objects {
+        match repository.read_json::<BackupMetadata>(&listed.key).await {
+            Ok(entry) if listed.key == incarnation.backup(&entry.id) => entries.push(entry),
             Ok(entry) => found.add(
                 &listed.key,
-                Wrong::Misnamed,
+                DefectKind::Misnamed,
                 format!("object contains the metadata of backup \"{}\"", entry.id),
             ),
-            Err(Error::Damaged { why, .. }) => found.add(&listed.key, Wrong::Damaged, why),
+            Err(Error::Damaged { why, .. }) => found.add(&listed.key, DefectKind::Damaged, why),
             Err(error @ Error::Key { .. }) => {
-                if let Some((wrong, why)) = reading::wrong(repository, line, &listed.key, error).await {
-                    found.add(&listed.key, wrong, why);
+                if let Some((defect, why)) = reading::classify_error(repository, incarnation, &listed.key, error).await {
+                    found.add(&listed.key, defect, why);
                 }
             }
             Err(error) if error.is_missing() => {}
@@ -255,20 +255,20 @@ async fn entries(
 }
 
 /// Reports missing objects that the metadata lists, and incremental backups with a missing ancestor.
-fn look_for_gaps(
-    line: &Line,
-    all: &[Listed],
-    entries: &[Catalogue],
-    wanted: &[&Catalogue],
+fn find_missing_backup_objects(
+    incarnation: &IncarnationKey,
+    all: &[ListedObject],
+    entries: &[BackupMetadata],
+    selected: &[&BackupMetadata],
     found: &mut Findings,
 ) {
     let keys: BTreeSet<&str> = all.iter().map(|listed| listed.key.as_str()).collect();
-    for entry in wanted {
-        for (key, _) in entry.objects(line) {
+    for entry in selected {
+        for (key, _) in entry.objects(incarnation) {
             if !keys.contains(key.as_str()) {
                 found.add(
                     &key,
-                    Wrong::Missing,
+                    DefectKind::Missing,
                     format!("required by backup \"{}\"", entry.id),
                 );
             }
@@ -276,55 +276,55 @@ fn look_for_gaps(
         if chain(entries, &entry.id).is_none() {
             let parent = entry.parent.as_deref().unwrap_or_default();
             let why = format!("parent backup \"{parent}\" or one of its ancestors is missing");
-            found.add(&line.backup(&entry.id), Wrong::Unsound, why);
+            found.add(&incarnation.backup(&entry.id), DefectKind::Unsound, why);
         }
     }
 }
 
-fn look_for_holes(
-    line: &Line,
-    there: &Inventory,
-    wanted: &[&Catalogue],
-    everywhere: bool,
+fn find_missing_wal(
+    incarnation: &IncarnationKey,
+    archived: &Inventory,
+    selected: &[&BackupMetadata],
+    include_all_gaps: bool,
     found: &mut Findings,
 ) {
-    let spans = wanted
+    let spans = selected
         .iter()
         .flat_map(|entry| {
             entry
-                .own_spans(there)
+                .required_wal(archived)
                 .into_iter()
                 .map(move |span| (span, Some(entry)))
         })
-        .flat_map(|(span, entry)| there.gaps(span).into_iter().map(move |gap| (gap, entry)));
-    let holes = there
-        .gaps_to_report(wanted.iter().copied())
+        .flat_map(|(span, entry)| archived.missing_ranges(span).into_iter().map(move |gap| (gap, entry)));
+    let all_gaps = archived
+        .reportable_missing_ranges(selected.iter().copied())
         .map(|gap| (gap, None));
-    for (gap, entry) in spans.chain(holes.filter(|_| everywhere)) {
+    for (gap, entry) in spans.chain(all_gaps.filter(|_| include_all_gaps)) {
         for number in gap.first..=gap.last {
-            if entry.is_none() && there.was_given_up(gap.timeline, number) {
+            if entry.is_none() && archived.was_discarded(gap.timeline, number) {
                 // The discard was already reported, and no node has the segment.
                 continue;
             }
-            let key = line.segment_key(&there.name_of(gap.timeline, number));
+            let key = incarnation.segment_key(&archived.segment_name(gap.timeline, number));
             let why = match entry {
                 Some(entry) => format!("required by backup \"{}\"", entry.id),
                 None => "gap between archived WAL segments".to_owned(),
             };
-            found.add(&key, Wrong::Missing, why);
+            found.add(&key, DefectKind::Missing, why);
         }
     }
 }
 
-fn names_of_wal(there: &Inventory, wanted: &[&Catalogue]) -> BTreeSet<String> {
+fn required_wal_names(archived: &Inventory, selected: &[&BackupMetadata]) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for span in wanted.iter().flat_map(|entry| entry.own_spans(there)) {
-        names.extend((span.first..=span.last).map(|number| there.name_of(span.timeline, number)));
+    for span in selected.iter().flat_map(|entry| entry.required_wal(archived)) {
+        names.extend((span.first..=span.last).map(|number| archived.segment_name(span.timeline, number)));
     }
     names
 }
 
-fn name_of(key: &str) -> &str {
+fn file_name(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or_default()
 }
 
@@ -333,23 +333,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rounds_of_a_share_read_everything() {
+    fn consecutive_sample_rounds_cover_all_objects() {
         let keys: Vec<String> = (0..2000).map(|n| format!("demo/1/wal/{n}")).collect();
-        for (part, rounds) in [(0.05, 20), (0.3, 4), (1.0, 1)] {
+        for (fraction, rounds) in [(0.05, 20), (0.3, 4), (1.0, 1)] {
             for first in [0, 20_778, u64::MAX - 100] {
                 let mut read: BTreeSet<&String> = BTreeSet::new();
                 for round in first..first + rounds {
-                    let share = Share { part, round };
-                    let now: Vec<&String> = keys.iter().filter(|key| share.has(key)).collect();
-                    let expected = 2000.0 * part;
+                    let sample = Sample { fraction, round };
+                    let sampled: Vec<&String> = keys.iter().filter(|key| sample.includes(key)).collect();
+                    let expected = 2000.0 * fraction;
                     assert!(
-                        (now.len() as f64 - expected).abs() < 120.0,
-                        "{part}: {}",
-                        now.len()
+                        (sampled.len() as f64 - expected).abs() < 120.0,
+                        "{fraction}: {}",
+                        sampled.len()
                     );
-                    read.extend(now);
+                    read.extend(sampled);
                 }
-                assert_eq!(read.len(), 2000, "{part} from round {first} on");
+                assert_eq!(read.len(), 2000, "{fraction} from round {first} on");
             }
         }
     }

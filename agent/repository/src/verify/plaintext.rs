@@ -1,47 +1,47 @@
 //! Finds unencrypted objects in an encrypted repository, and encrypts them.
 
-use super::mend::writer_for;
-use super::{Finding, Wrong};
+use super::repair::writer_for;
+use super::{Finding, DefectKind};
 use crate::envelope::{self, Kind};
 use crate::error::Error;
-use crate::layout::Line;
+use crate::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::Listed;
+use crate::store::ListedObject;
 use futures::StreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CONCURRENCY: usize = 16;
 
-/// Adds the unencrypted objects among `chosen` to `findings`. Any other finding about an object takes precedence.
+/// Adds the unencrypted objects among `selected` to `findings`. Any other finding about an object takes precedence.
 pub(super) async fn find(
     repository: &Repository,
-    line: &Line,
-    chosen: &[&Listed],
+    incarnation: &IncarnationKey,
+    selected: &[&ListedObject],
     findings: &mut Vec<Finding>,
 ) -> Result<(), Error> {
-    if repository.key_id().is_none() && !repository.is_encrypted(line).await? {
+    if repository.key_id().is_none() && !repository.is_encrypted(incarnation).await? {
         return Ok(());
     }
     let known: BTreeSet<&str> = findings.iter().map(|it| it.key.as_str()).collect();
-    let keys = chosen.iter().filter(|it| !known.contains(it.key.as_str()));
+    let keys = selected.iter().filter(|it| !known.contains(it.key.as_str()));
     let keys: Vec<String> = keys.map(|it| it.key.clone()).collect();
     let checks = keys.into_iter().map(|key| async move {
-        let result = is_plaintext(repository, line, &key).await;
+        let result = is_plaintext(repository, incarnation, &key).await;
         (key, result)
     });
     let mut checks = futures::stream::iter(checks).buffered(CONCURRENCY);
     while let Some((key, result)) = checks.next().await {
-        let (wrong, why) = match result {
+        let (kind, why) = match result {
             Ok(false) | Err(Error::Missing { .. }) => continue,
             Ok(true) => (
-                Wrong::Unencrypted,
+                DefectKind::Unencrypted,
                 "object is readable without the key".to_owned(),
             ),
-            Err(error) => (Wrong::Unreadable, error.to_string()),
+            Err(error) => (DefectKind::Unreadable, error.to_string()),
         };
         findings.push(Finding {
             key,
-            wrong,
+            wrong: kind,
             why,
             mended_from: None,
         });
@@ -50,12 +50,12 @@ pub(super) async fn find(
     Ok(())
 }
 
-async fn is_plaintext(repository: &Repository, line: &Line, key: &str) -> Result<bool, Error> {
+async fn is_plaintext(repository: &Repository, incarnation: &IncarnationKey, key: &str) -> Result<bool, Error> {
     let header = repository.header(key).await?;
     match header.kind {
         _ if header.cipher.is_some() => Ok(false),
         // Such an object contains a damaged object as it was stored.
-        Kind::Mark if key.starts_with(&format!("{}/", line.quarantines())) => {
+        Kind::Mark if key.starts_with(&format!("{}/", incarnation.quarantines())) => {
             let (_, damaged) = repository.read(key).await?;
             Ok(envelope::header(&damaged).is_ok_and(|(header, _)| header.cipher.is_none()))
         }
@@ -70,28 +70,28 @@ async fn is_plaintext(repository: &Repository, line: &Line, key: &str) -> Result
 /// The current key is not configured, or the store fails.
 pub async fn encrypt_in_place(
     repository: &Repository,
-    line: &Line,
+    incarnation: &IncarnationKey,
     findings: &mut [Finding],
 ) -> Result<(), Error> {
     let mut writers: BTreeMap<String, Repository> = BTreeMap::new();
-    for finding in findings.iter_mut().filter(|it| it.wrong == Wrong::Unencrypted) {
+    for finding in findings.iter_mut().filter(|it| it.wrong == DefectKind::Unencrypted) {
         let key = &finding.key;
         // Retention deletes a data key with the backup, dump or drill that it is named after.
         let owner = match key.split('/').collect::<Vec<_>>().as_slice() {
             [_, _, "backups" | "dumps" | "drills", id, ..] => *id,
             _ => "wal",
         };
-        let writer = writer_for(repository, line, owner, &mut writers).await?;
+        let writer = writer_for(repository, incarnation, owner, &mut writers).await?;
         let (header, content) = match repository.read(key).await {
             Err(error) if error.is_missing() => continue,
             read => read?,
         };
         // Do not bring back an object that retention is deleting.
-        if repository.exists(&line.sweep(owner)).await? || !repository.exists(key).await? {
+        if repository.exists(&incarnation.deletion_marker(owner)).await? || !repository.exists(key).await? {
             continue;
         }
         writer
-            .put_in_place(key, header.kind, &header.name, header.about, content)
+            .replace_object(key, header.kind, &header.name, header.about, content)
             .await?;
         let (stored, _) = writer.read(key).await?;
         if stored.cipher.is_some() && stored.hash == header.hash {

@@ -5,39 +5,39 @@ use rand::rngs::StdRng;
 use std::fmt::Write;
 
 /// The objects that a random change can still drop or detach.
-struct Left {
+struct Remaining {
     indexes: Vec<&'static str>,
     partitions: Vec<&'static str>,
     /// A counter for unique object names.
-    names: u32,
+    name_counter: u32,
 }
 
 const TABLES: [&str; 2] = ["customers", "orders"];
 
 /// Returns a script of a few random statements.
 pub fn random(rng: &mut StdRng) -> String {
-    let mut left = Left {
+    let mut remaining = Remaining {
         indexes: vec!["orders_state", "orders_amount"],
         partitions: vec!["parts_1", "parts_2", "parts_3"],
-        names: 0,
+        name_counter: 0,
     };
     let mut script = String::new();
     for _ in 0..rng.random_range(2..7) {
         if rng.random_ratio(1, 6) {
-            let (first, second) = (in_a_transaction(rng, &mut left), in_a_transaction(rng, &mut left));
+            let (first, second) = (transactional_statement(rng, &mut remaining), transactional_statement(rng, &mut remaining));
             let _ = writeln!(script, "BEGIN; {first}; {second}; COMMIT;");
         } else if rng.random_ratio(1, 2) {
-            let _ = writeln!(script, "{};", in_a_transaction(rng, &mut left));
+            let _ = writeln!(script, "{};", transactional_statement(rng, &mut remaining));
         } else {
-            let _ = writeln!(script, "{};", alone(rng, &mut left));
+            let _ = writeln!(script, "{};", standalone_statement(rng, &mut remaining));
         }
     }
     script
 }
 
-fn in_a_transaction(rng: &mut StdRng, left: &mut Left) -> String {
-    left.names += 1;
-    let number = left.names;
+fn transactional_statement(rng: &mut StdRng, remaining: &mut Remaining) -> String {
+    remaining.name_counter += 1;
+    let number = remaining.name_counter;
     let table = TABLES[rng.random_range(0..TABLES.len())];
     match rng.random_range(0..10) {
         0 => format!("ALTER TABLE {table} ADD COLUMN c{number} int DEFAULT {number}"),
@@ -58,9 +58,9 @@ fn in_a_transaction(rng: &mut StdRng, left: &mut Left) -> String {
     }
 }
 
-fn alone(rng: &mut StdRng, left: &mut Left) -> String {
-    left.names += 1;
-    let number = left.names;
+fn standalone_statement(rng: &mut StdRng, remaining: &mut Remaining) -> String {
+    remaining.name_counter += 1;
+    let number = remaining.name_counter;
     let table = TABLES[rng.random_range(0..TABLES.len())];
     match rng.random_range(0..13) {
         0 => format!("CREATE INDEX i{number} ON {table} (touched, id)"),
@@ -80,12 +80,12 @@ fn alone(rng: &mut StdRng, left: &mut Left) -> String {
         7 => "UPDATE parts SET touched = touched + 1".to_owned(),
         8 => format!("REINDEX TABLE CONCURRENTLY {table}"),
         9 => format!("VACUUM (ANALYZE) {table}"),
-        10 if !left.indexes.is_empty() => {
-            let index = left.indexes.remove(rng.random_range(0..left.indexes.len()));
+        10 if !remaining.indexes.is_empty() => {
+            let index = remaining.indexes.remove(rng.random_range(0..remaining.indexes.len()));
             format!("DROP INDEX CONCURRENTLY {index}")
         }
-        11 if !left.partitions.is_empty() => {
-            let partition = left.partitions.remove(rng.random_range(0..left.partitions.len()));
+        11 if !remaining.partitions.is_empty() => {
+            let partition = remaining.partitions.remove(rng.random_range(0..remaining.partitions.len()));
             format!("ALTER TABLE parts DETACH PARTITION {partition} CONCURRENTLY")
         }
         12 => format!("ALTER TYPE mood ADD VALUE 'mood {number}'"),

@@ -5,21 +5,21 @@
 //! `PGCTL_ROLLOUT_SEEDS` sets the number of random changes, and `PGCTL_ROLLOUT_SEED` the first seed.
 
 mod changes;
-mod half_way;
-mod in_the_way;
+mod interrupted;
+mod blockers;
 mod leftovers;
-mod mortal;
+mod crashing_agent;
 mod published;
-mod stage;
-mod visitor;
+mod fixture;
+mod other_sessions;
 
-use crate::bench::on_each_version;
+use crate::fixture::on_each_version;
 use agent_core::cluster::RolloutPhase;
 use agent_ports::SchemaServer;
-use mortal::{Death, Fate};
+use crashing_agent::{CrashKind, CrashPlan};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use stage::{End, Stage};
+use fixture::{RunOutcome, RolloutHarness};
 
 /// A change with a step of every class.
 const CHANGE: &str = "
@@ -34,7 +34,7 @@ DROP INDEX CONCURRENTLY orders_state;
 VACUUM orders;
 ";
 /// The crashes of the agent alone. A crash that includes the server takes seconds, so it is tried less often.
-const ALONE: [Death; 3] = [Death::Before, Death::Amid, Death::After];
+const AGENT_CRASHES: [CrashKind; 3] = [CrashKind::Before, CrashKind::During, CrashKind::After];
 /// Delays the first commit that updates the first order, so that the next agent starts before it finishes. A sequence
 /// marks the first attempt, because it is not rolled back. The client connection check is disabled, since it would
 /// abort the commit. Not every version has that check, and it does not run during every operation.
@@ -44,53 +44,53 @@ CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET cli
     'BEGIN IF nextval(''public.commits'') = 1 THEN PERFORM pg_sleep(20); END IF; RETURN NULL; END';
 CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON orders DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.id = 1)
     EXECUTE FUNCTION slow()";
-const EVERY: u32 = 8;
-const WITH_THE_SERVER_EVERY: u32 = 45;
+const CRASH_INTERVAL: u32 = 8;
+const SERVER_CRASH_INTERVAL: u32 = 45;
 const SEEDS: u64 = 10;
 
 #[test]
-fn a_rollout_whose_agent_dies_at_any_point_ends_as_one_that_was_left_alone() {
+fn crash_at_any_point_gives_same_result() {
     let all = std::env::var("PGCTL_ROLLOUT_DEATHS").is_ok_and(|which| which == "all");
-    on_each_version(|bench| async move {
-        let mut stage = Stage::set(&bench).await;
-        stage.reset().await;
-        let steps = stage.plan(CHANGE).await;
-        let fate = Fate::none();
-        stage.order(&steps);
+    on_each_version(|fixture| async move {
+        let mut harness = RolloutHarness::new(&fixture).await;
+        harness.reset().await;
+        let steps = harness.plan(CHANGE).await;
+        let crash_plan = CrashPlan::none();
+        harness.start_rollout(&steps);
         assert_eq!(
-            stage.live(&fate).await,
-            End::Rests(RolloutPhase::Done),
+            harness.run_agent(&crash_plan).await,
+            RunOutcome::Settled(RolloutPhase::Done),
             "{}",
-            stage.message()
+            harness.message()
         );
-        let (things, straight) = (fate.done(), stage.picture().await);
+        let (operations, baseline) = (crash_plan.operations(), harness.snapshot().await);
         assert!(
-            things > 80,
-            "only {things} things are done for {} steps",
+            operations > 80,
+            "only {operations} things are done for {} steps",
             steps.len()
         );
-        println!("an agent does {things} things for {} steps", steps.len());
-        for number in 0..things {
-            let ways = match number {
-                _ if all => vec![Death::Before, Death::Amid, Death::After, Death::WithTheServer],
-                _ if number % WITH_THE_SERVER_EVERY == 1 => vec![Death::WithTheServer],
-                _ if number % EVERY == 1 => vec![ALONE[(number / EVERY) as usize % ALONE.len()]],
+        println!("an agent does {operations} things for {} steps", steps.len());
+        for number in 0..operations {
+            let kinds = match number {
+                _ if all => vec![CrashKind::Before, CrashKind::During, CrashKind::After, CrashKind::WithServer],
+                _ if number % SERVER_CRASH_INTERVAL == 1 => vec![CrashKind::WithServer],
+                _ if number % CRASH_INTERVAL == 1 => vec![AGENT_CRASHES[(number / CRASH_INTERVAL) as usize % AGENT_CRASHES.len()]],
                 _ => Vec::new(),
             };
-            for death in ways {
-                stage.reset().await;
-                stage.order(&steps);
-                let first = stage.live(&Fate::at(number, death)).await;
+            for crash in kinds {
+                harness.reset().await;
+                harness.start_rollout(&steps);
+                let first = harness.run_agent(&CrashPlan::at(number, crash)).await;
                 if number % 2 == 0 {
-                    stage.begin_epoch();
+                    harness.begin_epoch();
                 }
-                let end = match first {
-                    End::Died => stage.live(&Fate::none()).await,
-                    rests @ End::Rests(_) => rests,
+                let outcome = match first {
+                    RunOutcome::Crashed => harness.run_agent(&CrashPlan::none()).await,
+                    stopped @ RunOutcome::Settled(_) => stopped,
                 };
-                let what = format!("death {death:?} at {number}");
-                assert_eq!(end, End::Rests(RolloutPhase::Done), "{what}: {}", stage.message());
-                assert_eq!(stage.picture().await, straight, "{what}");
+                let context = format!("death {crash:?} at {number}");
+                assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{context}: {}", harness.message());
+                assert_eq!(harness.snapshot().await, baseline, "{context}");
             }
         }
     });
@@ -99,10 +99,10 @@ fn a_rollout_whose_agent_dies_at_any_point_ends_as_one_that_was_left_alone() {
 /// The server finishes the commit of a dead agent. A successor that checked too early would find the step undone and
 /// repeat it.
 #[test]
-fn what_a_dead_agent_has_left_under_way_is_not_done_twice() {
-    on_each_version(|bench| async move {
-        let mut stage = Stage::set(&bench).await;
-        let slow_commit = match stage.node.pg.server_version() {
+fn in_flight_commit_is_not_repeated() {
+    on_each_version(|fixture| async move {
+        let mut harness = RolloutHarness::new(&fixture).await;
+        let slow_commit = match harness.node.pg.server_version() {
             ..140_000 => SLOW_COMMIT.replace("SET client_connection_check_interval = 0", ""),
             _ => SLOW_COMMIT.to_owned(),
         };
@@ -111,81 +111,81 @@ fn what_a_dead_agent_has_left_under_way_is_not_done_twice() {
             "UPDATE orders SET touched = touched + 1",
             "BEGIN; UPDATE orders SET touched = touched + 1 WHERE id = 1; ALTER TABLE customers ADD COLUMN extra int; COMMIT",
         ] {
-            let mut pictures = Vec::new();
-            for fate in [Fate::none(), Fate::at_statement("COMMIT", Death::Amid)] {
-                stage.reset().await;
-                stage.ask(&slow_commit).await;
-                if fate.death != Death::Amid {
-                    stage.ask("SELECT nextval('commits')").await;
+            let mut snapshots = Vec::new();
+            for crash_plan in [CrashPlan::none(), CrashPlan::at_statement("COMMIT", CrashKind::During)] {
+                harness.reset().await;
+                harness.query(&slow_commit).await;
+                if crash_plan.kind != CrashKind::During {
+                    harness.query("SELECT nextval('commits')").await;
                 }
-                let steps = stage.plan(change).await;
-                stage.order(&steps);
-                let mut end = stage.live(&fate).await;
-                if fate.death == Death::Amid {
-                    assert_eq!(end, End::Died, "{change}");
-                    end = stage.live(&Fate::none()).await;
+                let steps = harness.plan(change).await;
+                harness.start_rollout(&steps);
+                let mut outcome = harness.run_agent(&crash_plan).await;
+                if crash_plan.kind == CrashKind::During {
+                    assert_eq!(outcome, RunOutcome::Crashed, "{change}");
+                    outcome = harness.run_agent(&CrashPlan::none()).await;
                 }
                 assert_eq!(
-                    end,
-                    End::Rests(RolloutPhase::Done),
+                    outcome,
+                    RunOutcome::Settled(RolloutPhase::Done),
                     "{change}: {}",
-                    stage.message()
+                    harness.message()
                 );
-                pictures.push(stage.picture().await);
+                snapshots.push(harness.snapshot().await);
             }
-            assert_eq!(pictures[0], pictures[1], "{change}");
+            assert_eq!(snapshots[0], snapshots[1], "{change}");
         }
     });
 }
 
 #[test]
-fn random_changes_under_random_deaths_end_as_ones_that_were_left_alone() {
+fn random_changes_survive_random_crashes() {
     let seeds = std::env::var("PGCTL_ROLLOUT_SEEDS").map_or(SEEDS, |text| text.parse().unwrap());
     let first = std::env::var("PGCTL_ROLLOUT_SEED").map_or(0, |text| text.parse().unwrap());
-    on_each_version(|bench| async move {
-        let mut stage = Stage::set(&bench).await;
-        stage.reset().await;
-        let before = stage.picture().await;
+    on_each_version(|fixture| async move {
+        let mut harness = RolloutHarness::new(&fixture).await;
+        harness.reset().await;
+        let before = harness.snapshot().await;
         let mut undone = 0;
         for seed in first..first + seeds {
             let mut rng = StdRng::seed_from_u64(seed);
             let script = changes::random(&mut rng);
-            let told = format!("seed {seed}:\n{script}");
-            stage.reset().await;
-            let steps = stage.plan(&script).await;
-            let fate = Fate::none();
-            stage.order(&steps);
-            let (end, things) = (stage.live(&fate).await, fate.done());
-            let (message, straight) = (stage.message(), stage.picture().await);
+            let context = format!("seed {seed}:\n{script}");
+            harness.reset().await;
+            let steps = harness.plan(&script).await;
+            let crash_plan = CrashPlan::none();
+            harness.start_rollout(&steps);
+            let (outcome, operations) = (harness.run_agent(&crash_plan).await, crash_plan.operations());
+            let (message, baseline) = (harness.message(), harness.snapshot().await);
 
-            stage.reset().await;
-            stage.order(&steps);
-            let mut expected = (end, straight);
-            let mut left: u32 = rng.random_range(1..6);
-            let broken = loop {
-                let fate = if left == 0 {
-                    Fate::none()
+            harness.reset().await;
+            harness.start_rollout(&steps);
+            let mut expected = (outcome, baseline);
+            let mut crashes_left: u32 = rng.random_range(1..6);
+            let result = loop {
+                let crash_plan = if crashes_left == 0 {
+                    CrashPlan::none()
                 } else {
-                    let death = match rng.random_range(0..20) {
-                        0 => Death::WithTheServer,
-                        number => ALONE[number % ALONE.len()],
+                    let crash = match rng.random_range(0..20) {
+                        0 => CrashKind::WithServer,
+                        number => AGENT_CRASHES[number % AGENT_CRASHES.len()],
                     };
-                    Fate::at(rng.random_range(0..things), death)
+                    CrashPlan::at(rng.random_range(0..operations), crash)
                 };
-                match stage.live(&fate).await {
-                    End::Died => left = left.saturating_sub(1),
-                    rests @ End::Rests(_) => break rests,
+                match harness.run_agent(&crash_plan).await {
+                    RunOutcome::Crashed => crashes_left = crashes_left.saturating_sub(1),
+                    stopped @ RunOutcome::Settled(_) => break stopped,
                 }
                 if rng.random_ratio(1, 3) {
-                    stage.begin_epoch();
+                    harness.begin_epoch();
                 }
-                if rng.random_ratio(1, 3) && stage.order_undo() {
-                    expected = (End::Rests(RolloutPhase::Aborted), before.clone());
+                if rng.random_ratio(1, 3) && harness.request_undo() {
+                    expected = (RunOutcome::Settled(RolloutPhase::Aborted), before.clone());
                     undone += 1;
                 }
             };
-            assert_eq!(broken, expected.0, "{told}\n{message} / {}", stage.message());
-            assert_eq!(stage.picture().await, expected.1, "{told}");
+            assert_eq!(result, expected.0, "{context}\n{message} / {}", harness.message());
+            assert_eq!(harness.snapshot().await, expected.1, "{context}");
         }
         println!("{seeds} changes, {undone} of them undone half way");
     });

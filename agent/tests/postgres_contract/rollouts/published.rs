@@ -1,46 +1,46 @@
 //! Tests rollouts in a database with a `FOR ALL TABLES` publication.
 
 use super::CHANGE;
-use super::mortal::{Death, Fate};
-use super::stage::{End, Stage};
-use crate::bench::on_each_version;
+use super::crashing_agent::{CrashKind, CrashPlan};
+use super::fixture::{RunOutcome, RolloutHarness};
+use crate::fixture::on_each_version;
 use agent_core::cluster::RolloutPhase;
 
 #[test]
-fn a_rollout_adds_nothing_to_a_publication_and_still_applies_each_batch_once() {
-    on_each_version(|bench| async move {
-        let mut stage = Stage::set(&bench).await;
-        stage.ask("CREATE PUBLICATION everything FOR ALL TABLES").await;
-        for death in [Death::Before, Death::After] {
-            stage.reset().await;
-            let steps = stage.plan("UPDATE customers SET touched = touched + 1").await;
-            stage.order(&steps);
-            assert_eq!(stage.live(&Fate::at_statement("COMMIT", death)).await, End::Died);
-            stage.begin_epoch();
-            let end = stage.live(&Fate::none()).await;
-            assert_eq!(end, End::Rests(RolloutPhase::Done), "{}", stage.message());
+fn rollout_bookkeeping_is_not_published() {
+    on_each_version(|fixture| async move {
+        let mut harness = RolloutHarness::new(&fixture).await;
+        harness.query("CREATE PUBLICATION everything FOR ALL TABLES").await;
+        for crash in [CrashKind::Before, CrashKind::After] {
+            harness.reset().await;
+            let steps = harness.plan("UPDATE customers SET touched = touched + 1").await;
+            harness.start_rollout(&steps);
+            assert_eq!(harness.run_agent(&CrashPlan::at_statement("COMMIT", crash)).await, RunOutcome::Crashed);
+            harness.begin_epoch();
+            let outcome = harness.run_agent(&CrashPlan::none()).await;
+            assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{}", harness.message());
             assert!(
-                stage
-                    .ask("SELECT id FROM public.customers WHERE touched <> 1")
+                harness
+                    .query("SELECT id FROM public.customers WHERE touched <> 1")
                     .await
                     .is_empty()
             );
         }
-        stage.reset().await;
-        let steps = stage.plan(CHANGE).await;
-        stage.order(&steps);
-        let end = stage.live(&Fate::none()).await;
-        assert_eq!(end, End::Rests(RolloutPhase::Done), "{}", stage.message());
-        for nothing in [
+        harness.reset().await;
+        let steps = harness.plan(CHANGE).await;
+        harness.start_rollout(&steps);
+        let outcome = harness.run_agent(&CrashPlan::none()).await;
+        assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{}", harness.message());
+        for query in [
             "SELECT tablename FROM pg_publication_tables WHERE schemaname <> 'public'",
             "SELECT step FROM pgctl.rollout_steps WHERE rollout = 'change-1' OR bound IS NOT NULL",
         ] {
-            assert!(stage.ask(nothing).await.is_empty(), "{nothing}");
+            assert!(harness.query(query).await.is_empty(), "{query}");
         }
         let version = "INSERT INTO pgctl.versions (version, state, expansion) VALUES ('v', 'expanding', '{}'); \
             UPDATE pgctl.versions SET state = 'open' WHERE version = 'v'";
-        stage.ask(version).await;
-        let deleted = stage.ask("DELETE FROM pgctl.versions RETURNING state").await;
+        harness.query(version).await;
+        let deleted = harness.query("DELETE FROM pgctl.versions RETURNING state").await;
         assert_eq!(deleted, [[Some("open".to_owned())]]);
     });
 }

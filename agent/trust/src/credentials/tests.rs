@@ -1,5 +1,5 @@
 use super::*;
-use crate::grant;
+use crate::issue_credential;
 use std::fs;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
@@ -20,7 +20,7 @@ impl Files {
     }
 
     fn secret(&self, name: &str) -> PathBuf {
-        self.write(name, &secret().line())
+        self.write(name, &secret().to_line())
     }
 }
 
@@ -29,16 +29,16 @@ fn secret() -> Secret {
 }
 
 fn agent(file: &Path) -> Credentials {
-    Credentials::open(file, Who::Agent).expect("a secret")
+    Credentials::open(file, Principal::Agent).expect("a secret")
 }
 
 fn admin(file: &Path) -> Credentials {
-    Credentials::open(file, Who::Admin("Ann B.".to_owned())).expect("usable")
+    Credentials::open(file, Principal::Admin("Ann B.".to_owned())).expect("usable")
 }
 
 /// Connects `client` to `server` and sends one byte back, to confirm that both sides accepted. Returns the caller that
 /// the server identified.
-async fn meet(client: &Credentials, server: &Credentials) -> Result<Caller, String> {
+async fn handshake(client: &Credentials, server: &Credentials) -> Result<Caller, String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
     let serve = async {
@@ -64,12 +64,12 @@ async fn meet(client: &Credentials, server: &Credentials) -> Result<Caller, Stri
 }
 
 #[tokio::test]
-async fn agents_and_admins_of_one_secret_know_each_other() {
+async fn agents_and_admins_with_same_secret_authenticate() {
     let files = Files::new();
-    let own = files.secret("own");
-    let caller = meet(&agent(&own), &agent(&own)).await.expect("accepted");
+    let secret_file = files.secret("own");
+    let caller = handshake(&agent(&secret_file), &agent(&secret_file)).await.expect("accepted");
     assert_eq!(caller.role, Role::Agent);
-    let caller = meet(&admin(&own), &agent(&own)).await.expect("let in");
+    let caller = handshake(&admin(&secret_file), &agent(&secret_file)).await.expect("let in");
     assert_eq!(caller.to_string(), "annb (admin)");
 }
 
@@ -87,10 +87,10 @@ async fn check_released(commit: &str) {
     let server = agent(&dir.join("cluster.key"));
     // Clients have stored this CA certificate as their `sslrootcert`.
     let ca = fs::read_to_string(dir.join("server-ca.crt")).expect("readable");
-    assert_eq!(server.authorities_of_servers(), ca);
+    assert_eq!(server.server_ca_pem(), ca);
     for role in ["viewer", "operator", "admin"] {
         let client = admin(&dir.join(format!("{role}.access")));
-        let caller = meet(&client, &server).await.expect("accepted");
+        let caller = handshake(&client, &server).await.expect("accepted");
         assert_eq!(caller.to_string(), format!("ann ({role})"));
     }
 }
@@ -100,19 +100,19 @@ fn pki(
     files: &Files,
     authority: &(rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>),
     name: &str,
-) -> Pki {
+) -> PkiFiles {
     let key = rcgen::KeyPair::generate().expect("a key");
     let names = vec!["db1.example.com".to_owned(), name.to_owned()];
     let params = rcgen::CertificateParams::new(names).expect("names");
-    let own = params.signed_by(&key, &authority.1).expect("signed");
-    Pki {
+    let certificate = params.signed_by(&key, &authority.1).expect("signed");
+    PkiFiles {
         ca: files.write("ca.crt", &authority.0.pem()),
-        certificate: files.write("own.crt", &own.pem()),
+        certificate: files.write("own.crt", &certificate.pem()),
         key: files.write("own.key", &key.serialize_pem()),
     }
 }
 
-fn own_authority() -> (rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>) {
+fn external_ca() -> (rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>) {
     let key = rcgen::KeyPair::generate().expect("a key");
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -123,73 +123,73 @@ fn own_authority() -> (rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair
 }
 
 #[tokio::test]
-async fn agents_know_each_other_by_an_authority_of_peoples_own() {
-    let (files, authority) = (Files::new(), own_authority());
-    let own = pki(&files, &authority, Caller::AGENT);
-    let agent = Credentials::of_pki(own.clone()).expect("usable");
-    let caller = meet(&agent, &agent).await.expect("accepted");
+async fn authenticates_with_external_pki() {
+    let (files, authority) = (Files::new(), external_ca());
+    let agent_files = pki(&files, &authority, Caller::AGENT);
+    let agent = Credentials::from_pki(agent_files.clone()).expect("usable");
+    let caller = handshake(&agent, &agent).await.expect("accepted");
     assert_eq!(caller.role, Role::Agent);
     // A user's file contains the certificate, the key and the CA.
-    let (there, other) = (Files::new(), own_authority());
-    let ann = pki(&there, &authority, "ann.viewer.pgctl.internal");
+    let (other_files, other) = (Files::new(), external_ca());
+    let ann = pki(&other_files, &authority, "ann.viewer.pgctl.internal");
     let text = [&ann.certificate, &ann.key, &ann.ca].map(|file| fs::read_to_string(file).expect("readable"));
-    let ann = admin(&there.write("ann", &text.concat()));
-    let caller = meet(&ann, &agent).await.expect("accepted");
+    let ann = admin(&other_files.write("ann", &text.concat()));
+    let caller = handshake(&ann, &agent).await.expect("accepted");
     assert_eq!(caller.to_string(), "ann (viewer)");
-    let stranger = Credentials::of_pki(pki(&there, &other, Caller::AGENT)).expect("usable");
-    assert!(meet(&stranger, &agent).await.is_err());
+    let foreign_agent = Credentials::from_pki(pki(&other_files, &other, Caller::AGENT)).expect("usable");
+    assert!(handshake(&foreign_agent, &agent).await.is_err());
     // A certificate for another name does not authenticate an agent.
-    let wrong = Credentials::of_pki(pki(&there, &authority, "www.example.com")).err();
+    let wrong = Credentials::from_pki(pki(&other_files, &authority, "www.example.com")).err();
     let wrong = wrong.expect("refused").to_string();
     assert!(wrong.contains(Caller::AGENT), "{wrong}");
     // Renew the certificate while it is in use.
     assert!(!agent.refresh().expect("usable"));
-    fs::write(&own.certificate, "half a file").expect("written");
+    fs::write(&agent_files.certificate, "half a file").expect("written");
     assert!(agent.refresh().is_err());
-    assert!(meet(&agent, &agent).await.is_ok(), "the previous certificate remains in use");
+    assert!(handshake(&agent, &agent).await.is_ok(), "the previous certificate remains in use");
     pki(&files, &authority, Caller::AGENT);
     assert!(agent.refresh().expect("usable"));
-    assert!(meet(&agent, &agent).await.is_ok());
+    assert!(handshake(&agent, &agent).await.is_ok());
 }
 
 #[tokio::test]
-async fn another_secret_is_refused_in_words() {
+async fn different_secret_gives_a_clear_error() {
     let files = Files::new();
-    let (own, other) = (files.secret("own"), files.secret("other"));
-    let refused = meet(&agent(&other), &agent(&own)).await.expect_err("refused");
+    let (secret_file, other) = (files.secret("own"), files.secret("other"));
+    let refused = handshake(&agent(&other), &agent(&secret_file)).await.expect_err("refused");
     assert!(refused.contains("different cluster secret"), "{refused}");
 }
 
 #[tokio::test]
-async fn an_access_has_its_role_and_its_end_and_stands_for_no_agent() {
+async fn user_credential_has_role_and_expiration() {
     let files = Files::new();
-    let own = files.secret("own");
-    let access = |role, until| files.write("access", &grant(&own, "bob", role, until).expect("granted"));
+    let secret_file = files.secret("own");
+    let issue = |role, until| files.write("access", &issue_credential(&secret_file, "bob", role, until).expect("granted"));
     let later = SystemTime::UNIX_EPOCH + Duration::from_secs(50_000_000_000);
-    let file = access(Role::Operator, later);
-    let caller = meet(&admin(&file), &agent(&own)).await.expect("accepted");
+    let file = issue(Role::Operator, later);
+    let caller = handshake(&admin(&file), &agent(&secret_file)).await.expect("accepted");
     assert_eq!(
         (caller.role, caller.name.as_deref()),
         (Role::Operator, Some("bob"))
     );
     assert!(
-        Credentials::open(&file, Who::Agent).is_err(),
+        Credentials::open(&file, Principal::Agent).is_err(),
         "an agent cannot use a user credential"
     );
-    let over = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
-    let file = access(Role::Operator, over);
-    let refused = meet(&admin(&file), &agent(&own)).await.expect_err("refused");
+    let expired = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
+    let file = issue(Role::Operator, expired);
+    let refused = handshake(&admin(&file), &agent(&secret_file)).await.expect_err("refused");
     assert!(refused.to_lowercase().contains("expired"), "{refused}");
-    assert!(grant(&own, "bob", Role::Agent, later).is_err());
+    assert!(issue_credential(&secret_file, "bob", Role::Agent, later).is_err());
     for name in ["", "Bob", "a.b", "-a", "a-", "a b"] {
-        assert!(grant(&own, name, Role::Viewer, later).is_err(), "{name:?}");
+        assert!(issue_credential(&secret_file, name, Role::Viewer, later).is_err(), "{name:?}");
     }
 }
 
 #[tokio::test]
-async fn a_secret_is_replaced_step_by_step_and_each_step_lets_the_steps_beside_it_in() {
+async fn adjacent_rotation_steps_accept_each_other() {
     let files = Files::new();
-    let (old, new) = (secret().line(), secret().line());
+    let (old, new) = (secret().to_line(), secret().to_line());
     let steps = [
         old.clone(),
         format!("{old}\n{new}\n"),
@@ -207,21 +207,21 @@ async fn a_secret_is_replaced_step_by_step_and_each_step_lets_the_steps_beside_i
         assert!(ahead.refresh().expect("usable"));
         assert!(!ahead.refresh().expect("usable"), "the file is unchanged");
         let late = agent(&late);
-        meet(&ahead, &late).await.expect("the agent on the previous step accepts");
-        meet(&late, &ahead).await.expect("the agent on the next step accepts");
+        handshake(&ahead, &late).await.expect("the agent on the previous step accepts");
+        handshake(&late, &ahead).await.expect("the agent on the next step accepts");
     }
     fs::write(&file, "rubbish").expect("writable");
     assert!(ahead.refresh().is_err());
     let late = files.write("second", &steps[3]);
-    meet(&ahead, &agent(&late))
+    handshake(&ahead, &agent(&late))
         .await
         .expect("the previous secret remains in use");
 }
 
 #[tokio::test]
-async fn who_speaks_no_tls_is_told_apart() {
+async fn reports_server_without_tls() {
     let files = Files::new();
-    let own = agent(&files.secret("own"));
+    let client = agent(&files.secret("own"));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
     let answer = async {
@@ -234,7 +234,7 @@ async fn who_speaks_no_tls_is_told_apart() {
         let _ = stream.read(&mut [0; 1_000]).await;
     };
     let stream = TcpStream::connect(address).await.expect("it listens");
-    let (refused, ()) = tokio::join!(own.connect(stream), answer);
+    let (refused, ()) = tokio::join!(client.connect(stream), answer);
     let refused = refused.expect_err("does not accept TLS").to_string();
     assert!(refused.contains("does not accept TLS"), "{refused}");
 }
@@ -242,15 +242,15 @@ async fn who_speaks_no_tls_is_told_apart() {
 #[tokio::test]
 async fn expiry_and_secret_removal_affect_connected_users_only() {
     let files = Files::new();
-    let own = files.secret("own");
-    let server = agent(&own);
+    let secret_file = files.secret("own");
+    let server = agent(&secret_file);
     let end_ms = 9_000_000_000_000;
     let end = SystemTime::UNIX_EPOCH + Duration::from_millis(end_ms);
-    let credential = grant(&own, "ann", Role::Viewer, end).expect("a credential");
-    let ann = meet(&admin(&files.write("ann", &credential)), &server)
+    let credential = issue_credential(&secret_file, "ann", Role::Viewer, end).expect("a credential");
+    let ann = handshake(&admin(&files.write("ann", &credential)), &server)
         .await
         .expect("accepted");
-    let peer = meet(&agent(&own), &server).await.expect("accepted");
+    let peer = handshake(&agent(&secret_file), &server).await.expect("accepted");
     assert!(server.verify(&ann, end_ms).is_ok());
     assert!(matches!(
         server.verify(&ann, end_ms + 1_000),

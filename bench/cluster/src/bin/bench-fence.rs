@@ -17,9 +17,9 @@ use lab::{Cluster, DEADLINE, Lab, Node, Target, Writer, WriterOptions, wait_unti
 use nix::sys::signal::Signal;
 
 /// The agent's log message once all of the server's processes have exited.
-const FENCED: &str = "the server was fenced";
+const AGENT_FENCE_MESSAGE: &str = "the server was fenced";
 /// The guard's corresponding log message.
-const GUARDED: &str = "processes of the server in ";
+const GUARD_FENCE_MESSAGE: &str = "processes of the server in ";
 
 /// Measures how long a server's end takes after its lease.
 #[derive(Parser)]
@@ -38,11 +38,11 @@ struct Args {
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let done = tokio::select! {
-        done = measure(&args) => done,
+    let result = tokio::select! {
+        result = measure(&args) => result,
         why = lab::interrupted() => Err(why),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("bench-fence: {e:?}");
@@ -68,7 +68,7 @@ async fn measure(args: &Args) -> Result<()> {
         ..WriterOptions::default()
     };
     let writer = Writer::start(Target::Hosts(cluster.pg_addresses()), options);
-    let (mut powerless, mut by_agent, mut by_guard) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut until_harmless, mut by_agent, mut by_guard) = (Vec::new(), Vec::new(), Vec::new());
     for round in 1..=args.rounds {
         let primary = cluster.wait_all_in_sync(4 * DEADLINE).await?;
         let node = cluster.node(&primary);
@@ -79,11 +79,11 @@ async fn measure(args: &Args) -> Result<()> {
             Ok(())
         })
         .await?;
-        let busy = Busy::start(args.busy);
+        let busy = CpuLoad::start(args.busy);
         tokio::time::sleep(Duration::from_secs(1)).await;
         let before = (
-            told(node, FENCED, "took=").len(),
-            told(node, GUARDED, GUARDED).len(),
+            logged_durations(node, AGENT_FENCE_MESSAGE, "took=").len(),
+            logged_durations(node, GUARD_FENCE_MESSAGE, GUARD_FENCE_MESSAGE).len(),
         );
         // Freeze the other agents, so that the primary cannot renew its lease.
         let others: Vec<&Node> = cluster
@@ -95,7 +95,7 @@ async fn measure(args: &Args) -> Result<()> {
             other.signal_agent(Signal::SIGSTOP)?;
         }
         let fenced = wait_until("the server was fenced", DEADLINE, || async {
-            ensure!(told(node, FENCED, "took=").len() > before.0, "the agent has not logged a fence");
+            ensure!(logged_durations(node, AGENT_FENCE_MESSAGE, "took=").len() > before.0, "the agent has not logged a fence");
             Ok(())
         })
         .await;
@@ -104,38 +104,38 @@ async fn measure(args: &Args) -> Result<()> {
             other.signal_agent(Signal::SIGCONT)?;
         }
         fenced?;
-        let agent = told(node, FENCED, "took=").get(before.0).copied();
+        let agent = logged_durations(node, AGENT_FENCE_MESSAGE, "took=").get(before.0).copied();
         let agent = agent.context("the fence message has no duration")?;
         by_agent.push(agent);
-        powerless.extend(told(node, FENCED, "powerless=").get(before.0));
-        by_guard.extend(told(node, GUARDED, GUARDED).get(before.1));
+        until_harmless.extend(logged_durations(node, AGENT_FENCE_MESSAGE, "powerless=").get(before.0));
+        by_guard.extend(logged_durations(node, GUARD_FENCE_MESSAGE, GUARD_FENCE_MESSAGE).get(before.1));
         eprintln!("round {round}: {agent:?}");
     }
     writer.stop().await;
-    show("no process can do anything any more", powerless);
-    show("the last one has ended", by_agent);
-    show("the same, by the guard", by_guard);
+    print_summary("no process can do anything any more", until_harmless);
+    print_summary("the last one has ended", by_agent);
+    print_summary("the same, by the guard", by_guard);
     Ok(())
 }
 
-fn show(what: &str, mut times: Vec<Duration>) {
+fn print_summary(label: &str, mut times: Vec<Duration>) {
     times.sort();
-    if let (Some(least), Some(middle), Some(most)) = (times.first(), times.get(times.len() / 2), times.last())
+    if let (Some(min), Some(median), Some(max)) = (times.first(), times.get(times.len() / 2), times.last())
     {
         let count = times.len();
-        println!("{what}: median {middle:.1?}, from {least:.1?} to {most:.1?} ({count} fences)");
+        println!("{label}: median {median:.1?}, from {min:.1?} to {max:.1?} ({count} fences)");
     }
 }
 
-/// Parses the duration that follows `before` in each line of the node's log that contains `what`. The format is that of
+/// Parses the duration that follows `prefix` in each line of the node's log that contains `pattern`. The format is that of
 /// `Duration`'s `Debug` output.
-fn told(node: &Node, what: &str, before: &str) -> Vec<Duration> {
+fn logged_durations(node: &Node, pattern: &str, prefix: &str) -> Vec<Duration> {
     let log = std::fs::read(node.log_path()).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
-    let lines = log.lines().filter(|line| line.contains(what));
+    let lines = log.lines().filter(|line| line.contains(pattern));
     lines
         .filter_map(|line| {
-            let time = line.split_once(before)?.1.split_whitespace().next()?;
+            let time = line.split_once(prefix)?.1.split_whitespace().next()?;
             let digits = time.trim_end_matches(|c: char| !c.is_ascii_digit());
             let unit = match &time[digits.len()..] {
                 "s" => 1.0,
@@ -150,10 +150,10 @@ fn told(node: &Node, what: &str, before: &str) -> Vec<Duration> {
 }
 
 /// Threads that each keep one core busy until this value is dropped.
-struct Busy(Arc<AtomicBool>);
+struct CpuLoad(Arc<AtomicBool>);
 
-impl Busy {
-    fn start(threads: usize) -> Busy {
+impl CpuLoad {
+    fn start(threads: usize) -> CpuLoad {
         let stop = Arc::new(AtomicBool::new(false));
         for _ in 0..threads {
             let stop = stop.clone();
@@ -163,11 +163,11 @@ impl Busy {
                 }
             });
         }
-        Busy(stop)
+        CpuLoad(stop)
     }
 }
 
-impl Drop for Busy {
+impl Drop for CpuLoad {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use lab::{
-    Cluster, DEADLINE, Front, History, Lab, Mono, Target, Writer, WriterOptions, binaries, sql, verify,
+    Cluster, DEADLINE, ProxyChain, History, Lab, Mono, Target, Writer, WriterOptions, binaries, sql, verify,
     wait_until,
 };
 use serde_json::{Value, json};
@@ -51,11 +51,11 @@ struct Args {
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let done = tokio::select! {
-        done = measure(&args) => done,
+    let result = tokio::select! {
+        result = measure(&args) => result,
         why = lab::interrupted() => Err(why),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("bench-upgrade: {e:?}");
@@ -65,7 +65,7 @@ async fn main() -> ExitCode {
 }
 
 /// Returns the SQL that creates the same data for both upgrade methods.
-fn content(rows: u64) -> String {
+fn test_data_sql(rows: u64) -> String {
     format!(
         "CREATE TABLE goods (id bigint PRIMARY KEY, note text NOT NULL); \
          INSERT INTO goods SELECT n, md5(n::text) FROM generate_series(1, {rows}) n; \
@@ -78,7 +78,7 @@ async fn measure(args: &Args) -> Result<()> {
     let (old, new) = (dirs[0].clone(), dirs.last().context("there is one")?.clone());
     let (from, to) = (binaries::major_version(&old), binaries::major_version(&new));
     ensure!(from != to, "an upgrade needs two versions");
-    let offline = offline(&old, &new, args.rows).await?;
+    let offline = pg_upgrade_downtime(&old, &new, args.rows).await?;
     eprintln!("pg_upgrade --link, stop to start: {offline:?}");
 
     let lab = Lab::with_hosts()?;
@@ -92,14 +92,14 @@ async fn measure(args: &Args) -> Result<()> {
         .build()?;
     let host = args.pooled.then(|| lab.host("pooler")).transpose()?;
     if let Some(host) = &host {
-        Front::announce(&mut cluster, host)?;
+        ProxyChain::configure_agents(&mut cluster, host)?;
     }
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(4 * DEADLINE).await?;
     let first = cluster.node(&primary).pg_address()?;
     Writer::prepare(first).await?;
     sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
-    sql::query(first, &content(args.rows)).await?;
+    sql::query(first, &test_data_sql(args.rows)).await?;
     let sequences = format!(
         "DO $$ BEGIN FOR n IN 1..{} LOOP EXECUTE 'CREATE SEQUENCE s' || n; \
          IF n % 2 = 0 THEN PERFORM nextval('s' || n); END IF; IF n % 500 = 0 THEN COMMIT; END IF; END LOOP; END $$",
@@ -125,7 +125,7 @@ async fn measure(args: &Args) -> Result<()> {
         &bin_dir,
     ];
     start.extend(args.copy_files.then_some("--copy-files"));
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.pgctl_ok(&start).await?;
     let limit = 20 * DEADLINE + Duration::from_millis(200) * args.tables;
     wait_until("the new cluster follows", limit, || async {
@@ -135,14 +135,14 @@ async fn measure(args: &Args) -> Result<()> {
         Ok(())
     })
     .await?;
-    let built = begun.elapsed();
-    eprintln!("built and copied within {built:?}");
+    let sync_time = started.elapsed();
+    eprintln!("built and copied within {sync_time:?}");
 
-    let olds = cluster.pg_addresses();
-    let news = olds.iter().map(|old| SocketAddr::new(old.ip(), old.port() + 1));
-    let all: Vec<SocketAddr> = olds.iter().copied().chain(news).collect();
-    let front = match host {
-        Some(host) => Some(Front::start(&lab, &cluster, host).await?),
+    let old_servers = cluster.pg_addresses();
+    let new_servers = old_servers.iter().map(|old| SocketAddr::new(old.ip(), old.port() + 1));
+    let all: Vec<SocketAddr> = old_servers.iter().copied().chain(new_servers).collect();
+    let proxies = match host {
+        Some(host) => Some(ProxyChain::start(&lab, &cluster, host).await?),
         None => None,
     };
     let options = WriterOptions {
@@ -155,24 +155,24 @@ async fn measure(args: &Args) -> Result<()> {
         },
         ..WriterOptions::default()
     };
-    let target = match &front {
-        Some(front) => Target::One(front.pooler.address),
-        None => Target::Hosts(olds.clone()),
+    let target = match &proxies {
+        Some(proxies) => Target::One(proxies.pooler.address),
+        None => Target::Hosts(old_servers.clone()),
     };
     let writer = Writer::start(target, options);
     writer.wait_for_acks(100, DEADLINE).await?;
-    let (mut pauses, mut moments) = (Vec::new(), Vec::new());
+    let (mut pauses, mut cutover_windows) = (Vec::new(), Vec::new());
     for number in 0..args.cutovers {
-        let order = if number % 2 == 0 { "cutover" } else { "rollback" };
+        let action = if number % 2 == 0 { "cutover" } else { "rollback" };
         let at = Mono::now();
-        let told = cluster
-            .pgctl_ok(&["upgrade", order, "--yes", "-o", "json"])
+        let output = cluster
+            .pgctl_ok(&["upgrade", action, "--yes", "-o", "json"])
             .await?;
-        let told: Value = serde_json::from_str(&told)?;
-        let pause = told["pause_ms"].as_u64().context("the pause is told")?;
+        let output: Value = serde_json::from_str(&output)?;
+        let pause = output["pause_ms"].as_u64().context("the pause is told")?;
         writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
-        moments.push((at, Mono::now()));
-        eprintln!("{order}: {pause} ms");
+        cutover_windows.push((at, Mono::now()));
+        eprintln!("{action}: {pause} ms");
         pauses.push(pause);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -187,8 +187,8 @@ async fn measure(args: &Args) -> Result<()> {
         }
     }
     let verdict = verify(serving.context("one side serves")?, &history).await?;
-    let gaps = gaps(&history, &moments);
-    let figures = json!({
+    let gaps = gaps(&history, &cutover_windows);
+    let results = json!({
         "from": from,
         "to": to,
         "clients": args.clients,
@@ -197,21 +197,21 @@ async fn measure(args: &Args) -> Result<()> {
         "sequences": args.sequences,
         "tables": args.tables,
         "copy_files": args.copy_files,
-        "following_after_s": built.as_secs(),
+        "following_after_s": sync_time.as_secs(),
         "cutovers": args.cutovers,
-        "pause_p50_ms": at_part(&pauses, 50),
-        "pause_p99_ms": at_part(&pauses, 99),
-        "gap_p50_ms": at_part(&gaps, 50),
-        "gap_p99_ms": at_part(&gaps, 99),
+        "pause_p50_ms": percentile(&pauses, 50),
+        "pause_p99_ms": percentile(&pauses, 99),
+        "gap_p50_ms": percentile(&gaps, 50),
+        "gap_p99_ms": percentile(&gaps, 99),
         "lost": verdict.lost.len(),
         "duplicated": verdict.duplicates.len(),
         "acknowledged": history.acked(),
         "errors": history.failures.values().map(|(times, _)| times).sum::<u64>(),
         "pg_upgrade_link_ms": u64::try_from(offline.as_millis())?,
     });
-    let text = serde_json::to_string_pretty(&figures)?;
-    if let Some(folder) = args.results.parent() {
-        std::fs::create_dir_all(folder)?;
+    let text = serde_json::to_string_pretty(&results)?;
+    if let Some(dir) = args.results.parent() {
+        std::fs::create_dir_all(dir)?;
     }
     std::fs::write(&args.results, format!("{text}\n"))?;
     println!("{text}");
@@ -223,14 +223,14 @@ async fn measure(args: &Args) -> Result<()> {
 }
 
 async fn status(cluster: &Cluster) -> Result<Value> {
-    let told = cluster.pgctl_ok(&["upgrade", "status", "-o", "json"]).await?;
-    let told: Value = serde_json::from_str(&told)?;
-    Ok(told["upgrade"].clone())
+    let output = cluster.pgctl_ok(&["upgrade", "status", "-o", "json"]).await?;
+    let output: Value = serde_json::from_str(&output)?;
+    Ok(output["upgrade"].clone())
 }
 
 /// Returns the longest time without an acknowledged row around each cutover, in milliseconds.
-fn gaps(history: &History, moments: &[(Mono, Mono)]) -> Vec<u64> {
-    let gaps = moments
+fn gaps(history: &History, cutover_windows: &[(Mono, Mono)]) -> Vec<u64> {
+    let gaps = cutover_windows
         .iter()
         .map(|(from, to)| history.longest_gap_between(*from, *to));
     gaps.map(|gap| u64::try_from(gap.length().as_millis()).unwrap_or(u64::MAX))
@@ -238,7 +238,7 @@ fn gaps(history: &History, moments: &[(Mono, Mono)]) -> Vec<u64> {
 }
 
 /// Returns the nearest-rank percentile.
-fn at_part(values: &[u64], percent: usize) -> Option<u64> {
+fn percentile(values: &[u64], percent: usize) -> Option<u64> {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();
     let at = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
@@ -247,14 +247,14 @@ fn at_part(values: &[u64], percent: usize) -> Option<u64> {
 
 /// Measures the downtime of `pg_upgrade --link` for a single server with the same data, from shutdown until the new
 /// server accepts a write.
-async fn offline(old: &Path, new: &Path, rows: u64) -> Result<Duration> {
+async fn pg_upgrade_downtime(old: &Path, new: &Path, rows: u64) -> Result<Duration> {
     let lab = Lab::new()?;
     let mut host = lab.host("offline")?;
     host.power_on().await?;
     let user = lab.servers_run_as();
-    let folder = host.dir().join("upgrade");
-    user.make_dir(&folder)?;
-    let path = |name: &str| folder.join(name).display().to_string();
+    let dir = host.dir().join("upgrade");
+    user.make_dir(&dir)?;
+    let path = |name: &str| dir.join(name).display().to_string();
     let (old_data, new_data) = (path("old"), path("new"));
     let run = |program: PathBuf, arguments: &[&str]| host.output(user, &program, arguments);
     for (bin, data) in [(old, &old_data), (new, &new_data)] {
@@ -271,7 +271,7 @@ async fn offline(old: &Path, new: &Path, rows: u64) -> Result<Duration> {
         run(bin.join("initdb"), &arguments)?;
     }
     let port = lab.port_for(5432)?;
-    let options = format!("-p {port} -h 127.0.0.1 -k {}", folder.display());
+    let options = format!("-p {port} -h 127.0.0.1 -k {}", dir.display());
     let start = |bin: &Path, data: &str| {
         let log = path("log");
         run(
@@ -291,24 +291,24 @@ async fn offline(old: &Path, new: &Path, rows: u64) -> Result<Duration> {
     };
     let server: SocketAddr = format!("127.0.0.1:{port}").parse()?;
     start(old, &old_data)?;
-    sql::query(server, &content(rows)).await?;
-    let begun = Instant::now();
+    sql::query(server, &test_data_sql(rows)).await?;
+    let started = Instant::now();
     run(
         old.join("pg_ctl"),
         &["stop", "--wait", "--silent", "--mode=fast", "--pgdata", &old_data],
     )?;
     let script = format!(
         "cd {} && exec {} --link -b {} -B {} -d {old_data} -D {new_data} -U postgres -s {}",
-        folder.display(),
+        dir.display(),
         new.join("pg_upgrade").display(),
         old.display(),
         new.display(),
-        folder.display(),
+        dir.display(),
     );
     run(PathBuf::from("/bin/sh"), &["-c", &script])?;
     start(new, &new_data)?;
     sql::query(server, "SELECT nextval('numbers')").await?;
-    let took = begun.elapsed();
+    let took = started.elapsed();
     run(
         new.join("pg_ctl"),
         &[

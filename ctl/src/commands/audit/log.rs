@@ -1,15 +1,15 @@
 //! `pgctl audit log`: shows which users sent which requests to the agents.
 
-use crate::commands::Frame;
+use crate::commands::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent};
-use crate::wall_time::{lasting, now_ms, utc};
+use crate::wall_time::{parse_duration, now_ms, utc};
 use proto::control::{GetAuditRequest, Visit};
 use serde::Serialize;
 use std::time::Duration;
 
-const ANSWERS: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Show the audit log: requests to the agents, their users and their outcomes
 ///
@@ -21,7 +21,7 @@ Examples:
   pgctl audit log --since 7d --last 1000 -o json      # one JSON document per line")]
 pub struct Args {
     /// Show only records newer than this, such as 30min, 12h or 7d
-    #[arg(long, value_name = "TIME", value_parser = lasting)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     since: Option<Duration>,
     /// Number of most recent records to show
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
@@ -29,28 +29,28 @@ pub struct Args {
 }
 
 #[derive(Serialize)]
-struct Line<'a> {
+struct NodeAuditRecord<'a> {
     /// The node whose agent received the request.
     node: &'a str,
     #[serde(flatten)]
     visit: Visit,
 }
 
-pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
-    let cluster = frame.session.cluster().await?;
+pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let cluster = ctx.session.cluster().await?;
     let since = args.since.unwrap_or(Duration::MAX).as_millis();
     let now = u64::try_from(now_ms()).unwrap_or_default();
-    let asked = GetAuditRequest {
+    let request = GetAuditRequest {
         since_unix_ms: now.saturating_sub(u64::try_from(since).unwrap_or(u64::MAX)),
         most: args.last,
     };
     let mut lines = Vec::new();
     let mut errors = Vec::new();
     for member in &cluster.members {
-        let own = frame.session.only_with(member.peer.clone(), ANSWERS);
-        let ask = async |mut client: Client| client.get_audit(asked).await;
-        match own.call(Intent::Read, ask).await {
-            Ok(audit) => lines.extend(audit.visits.into_iter().map(|visit| Line {
+        let member_session = ctx.session.for_endpoint(member.peer.clone(), RESPONSE_TIMEOUT);
+        let rpc = async |mut client: Client| client.get_audit(request).await;
+        match member_session.call(Intent::Read, rpc).await {
+            Ok(audit) => lines.extend(audit.visits.into_iter().map(|visit| NodeAuditRecord {
                 node: &member.name,
                 visit,
             })),
@@ -67,9 +67,9 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     lines.sort_by_key(|line| line.visit.at_unix_ms);
     let skipped = lines.len().saturating_sub(args.last as usize);
     for line in lines.iter().skip(skipped) {
-        match frame.format {
+        match ctx.format {
             Format::Json => output::json_line(line)?,
-            Format::Table => output::line(in_words(line))?,
+            Format::Table => output::line(format_record(line))?,
         }
     }
     // Printed last, so that the records do not scroll the warnings away.
@@ -79,8 +79,8 @@ pub async fn run(frame: &Frame, args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-fn in_words(line: &Line<'_>) -> String {
-    let Line { node, visit } = line;
+fn format_record(line: &NodeAuditRecord<'_>) -> String {
+    let NodeAuditRecord { node, visit } = line;
     let what = match visit.what.is_empty() {
         true => String::new(),
         false => format!(" {}", visit.what),

@@ -1,11 +1,11 @@
 //! `pgctl backup create`: starts a base backup and reports its progress.
 
 use crate::cli::Globals;
-use crate::commands::through::Through;
+use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 use crate::quantity::quantity;
-use crate::wall_time::span;
+use crate::wall_time::format_duration;
 use agent_core::units::Unit;
 use proto::archive::{BackupOutcome, BackupProgress, CreateBackupRequest};
 use serde::Serialize;
@@ -14,7 +14,7 @@ use std::io::IsTerminal;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    through: Through,
+    through: NodeSelection,
     /// Maximum transfer rate from the server, in MB per second
     #[arg(long, value_name = "MB", value_parser = quantity::<u32>(Unit::MegabytesPerSecond, 1..=1000))]
     max_rate_mb: Option<u32>,
@@ -35,36 +35,36 @@ struct Ordered {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let mut chosen = args.through.connect(globals).await?;
-    let member = chosen.member.clone();
+    let mut agent = args.through.connect(globals).await?;
+    let member = agent.member.clone();
     let request = CreateBackupRequest {
-        id: id(),
+        id: new_backup_id(),
         max_rate_kb: args.max_rate_mb.map_or(0, |mb| mb * 1024),
         incremental: args.incremental,
         order: args.order,
         resume: !args.no_resume,
     };
-    let of = |status: tonic::Status| {
-        Failure::of_agent(&status).unwrap_or_else(|| Failure::Unknown {
+    let to_failure = |status: tonic::Status| {
+        Failure::from_agent_status(&status).unwrap_or_else(|| Failure::Unknown {
             message: format!(
                 "backup request to node \"{}\" failed: {}",
                 member.name,
                 status.message()
             ),
-            next: "If the backup started, it continues in the background. Check `pgctl backup list`."
+            hint: "If the backup started, it continues in the background. Check `pgctl backup list`."
                 .to_owned(),
         })
     };
-    let mut stream = chosen
+    let mut stream = agent
         .client
         .create_backup(request)
         .await
-        .map_err(of)?
+        .map_err(to_failure)?
         .into_inner();
     if !args.order {
         eprintln!("backing up node \"{}\" ({})", member.name, member.role);
     }
-    while let Some(progress) = stream.message().await.map_err(of)? {
+    while let Some(progress) = stream.message().await.map_err(to_failure)? {
         if progress.phase == "ordered" {
             return match globals.output {
                 Format::Json => output::json(&Ordered { ordered: true }),
@@ -73,19 +73,19 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 ),
             };
         }
-        tell(&progress);
+        print_progress(&progress);
         if let Some(outcome) = &progress.outcome {
-            return end(globals.output, &progress, outcome);
+            return print_outcome(globals.output, &progress, outcome);
         }
     }
     Err(Failure::Unknown {
         message: format!("node \"{}\" stopped reporting backup progress", member.name),
-        next: "Check `pgctl backup list`.".to_owned(),
+        hint: "Check `pgctl backup list`.".to_owned(),
     })
 }
 
 /// Generates a backup ID that sorts by time, with a random suffix to avoid collisions.
-pub fn id() -> String {
+pub fn new_backup_id() -> String {
     let now = repository::show_time(crate::wall_time::now_ms());
     let digits: String = now.chars().filter(char::is_ascii_digit).take(14).collect();
     let random = uuid::Uuid::new_v4().simple().to_string();
@@ -93,7 +93,7 @@ pub fn id() -> String {
     format!("{date}T{clock}Z-{}", &random[..4])
 }
 
-fn tell(progress: &BackupProgress) {
+fn print_progress(progress: &BackupProgress) {
     if !std::io::stderr().is_terminal() || progress.outcome.is_some() {
         return;
     }
@@ -102,12 +102,12 @@ fn tell(progress: &BackupProgress) {
         progress.phase,
         bytes(progress.bytes),
         bytes(progress.stored_bytes),
-        span(progress.elapsed_ms),
+        format_duration(progress.elapsed_ms),
         progress.message
     );
 }
 
-fn end(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Result<(), Failure> {
+fn print_outcome(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Result<(), Failure> {
     if std::io::stderr().is_terminal() {
         eprintln!();
     }
@@ -120,7 +120,7 @@ fn end(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Re
     for warning in &outcome.warnings {
         eprintln!(
             "warning: the backup contains a damaged page: {}",
-            output::plain(warning)
+            output::escape_control(warning)
         );
     }
     match format {
@@ -138,7 +138,7 @@ fn end(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Re
             outcome.start_lsn,
             outcome.stop_lsn,
             outcome.timeline,
-            span(progress.elapsed_ms)
+            format_duration(progress.elapsed_ms)
         )),
     }
 }

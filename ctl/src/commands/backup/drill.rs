@@ -1,11 +1,11 @@
 //! `pgctl backup drill`: runs a restore drill and reports its result.
 
-use super::create::id;
+use super::create::new_backup_id;
 use crate::cli::Globals;
-use crate::commands::through::Through;
+use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use clap::ArgGroup;
 use proto::archive::{DrillOutcome, DrillRequest};
 use std::io::IsTerminal;
@@ -20,30 +20,30 @@ pub struct Args {
     #[arg(long)]
     random: bool,
     #[command(flatten)]
-    through: Through,
+    through: NodeSelection,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let mut chosen = args.through.connect(globals).await?;
+    let mut agent = args.through.connect(globals).await?;
     let request = DrillRequest {
-        id: format!("drill-{}", id()),
+        id: format!("drill-{}", new_backup_id()),
         random: args.random,
     };
-    let asked = chosen.client.drill(request).await;
-    let mut stream = asked.map_err(|status| chosen.failed(&status))?.into_inner();
-    eprintln!("running restore drill on node \"{}\"", chosen.member.name);
-    while let Some(progress) = stream.message().await.map_err(|status| chosen.failed(&status))? {
+    let response = agent.client.drill(request).await;
+    let mut stream = response.map_err(|status| agent.failed(&status))?.into_inner();
+    eprintln!("running restore drill on node \"{}\"", agent.member.name);
+    while let Some(progress) = stream.message().await.map_err(|status| agent.failed(&status))? {
         if std::io::stderr().is_terminal() && progress.outcome.is_none() {
-            eprintln!("{} ({})", progress.phase, span(progress.elapsed_ms));
+            eprintln!("{} ({})", progress.phase, format_duration(progress.elapsed_ms));
         }
         if let Some(outcome) = &progress.outcome {
-            return end(globals.output, outcome);
+            return print_outcome(globals.output, outcome);
         }
     }
-    Err(chosen.fell_silent())
+    Err(agent.stream_closed())
 }
 
-fn end(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> {
+fn print_outcome(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> {
     for warning in &outcome.warnings {
         eprintln!("warning: {warning}");
     }
@@ -76,14 +76,14 @@ fn end(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> {
         ("required LSN", outcome.expected_lsn.clone()),
         (
             "restored",
-            format!("{} in {}", bytes(outcome.bytes), span(outcome.restore_ms)),
+            format!("{} in {}", bytes(outcome.bytes), format_duration(outcome.restore_ms)),
         ),
         (
             "recovered",
             format!(
                 "{} segments in {}",
                 outcome.wal_segments,
-                span(outcome.recovery_ms)
+                format_duration(outcome.recovery_ms)
             ),
         ),
         ("pg_verifybackup", outcome.verified.clone()),

@@ -4,9 +4,9 @@ use super::schedule;
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
-use crate::repositories::{Opened, Which, refused};
+use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::{now_ms, utc};
-use repository::{Age, Expiry, Kept, Leaving, Policy, Reason, Sort, Window, expire_telling};
+use repository::{RetentionPeriod, ExpiryReport, KeptBackup, ExpiringItem, RetentionPolicy, KeepReason, AuxiliaryKind, RestoreWindow, expire_with_progress};
 use serde::Serialize;
 use std::sync::Mutex;
 
@@ -20,7 +20,7 @@ pub struct Args {
     last: Option<u32>,
     /// Recovery window to keep, such as 14d
     #[arg(long, value_name = "AGE")]
-    within: Option<Age>,
+    within: Option<RetentionPeriod>,
     /// Number of daily backups to keep
     #[arg(long, value_name = "COUNT")]
     daily: Option<u32>,
@@ -35,32 +35,32 @@ pub struct Args {
     yearly: Option<u32>,
     /// Delay between marking and deleting an object, such as 24h; 0s deletes immediately
     #[arg(long, value_name = "AGE")]
-    grace: Option<Age>,
+    grace: Option<RetentionPeriod>,
     #[command(flatten)]
-    which: Which,
+    which: RepositoryArgs,
 }
 
 /// Display names for the repository objects other than backups and WAL.
-const BESIDE: [(Sort, &str); 5] = [
-    (Sort::Quarantine, "quarantined objects"),
-    (Sort::Diverged, "diverged WAL files"),
-    (Sort::Evidence, "restore drill reports"),
-    (Sort::Dump, "expired dumps"),
-    (Sort::UnfinishedDump, "unfinished dumps"),
+const AUXILIARY_LABELS: [(AuxiliaryKind, &str); 5] = [
+    (AuxiliaryKind::Quarantine, "quarantined objects"),
+    (AuxiliaryKind::Diverged, "diverged WAL files"),
+    (AuxiliaryKind::Evidence, "restore drill reports"),
+    (AuxiliaryKind::Dump, "expired dumps"),
+    (AuxiliaryKind::UnfinishedDump, "unfinished dumps"),
 ];
 
 #[derive(Serialize)]
-struct Done {
+struct RepositoryExpiry {
     repository: String,
     preview: bool,
     #[serde(flatten)]
-    expiry: Expiry,
+    expiry: ExpiryReport,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let format = globals.output;
-    let under_way = match schedule::under_way(globals).await {
-        Ok(under_way) => under_way,
+    let running_backups = match schedule::running_job_ids(globals).await {
+        Ok(running_backups) => running_backups,
         Err(_) => {
             eprintln!(
                 "could not ask an agent for running backups: unfinished backups with no writes for two \
@@ -69,7 +69,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             Vec::new()
         }
     };
-    let mut done = Vec::new();
+    let mut results = Vec::new();
     let repositories = match args.preview {
         true => args.which.open_each().await?,
         false => args.which.open_each_to_change().await?,
@@ -82,32 +82,32 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             );
             continue;
         };
-        let meter = Mutex::new(Meter::of(&opened.config.name));
-        let tell = |text: String| {
+        let meter = Mutex::new(Meter::new(&opened.config.name));
+        let report_progress = |text: String| {
             if let Ok(mut meter) = meter.lock() {
-                meter.tell(text);
+                meter.update(text);
             }
         };
-        tell("scanning repository".to_owned());
-        let expiry = expire_telling(
+        report_progress("scanning repository".to_owned());
+        let expiry = expire_with_progress(
             &opened.repository,
-            &opened.line,
+            &opened.incarnation_key,
             &policy,
             now_ms(),
-            &under_way,
+            &running_backups,
             args.preview,
-            &|deleted| tell(format!("{deleted} objects deleted")),
+            &|deleted| report_progress(format!("{deleted} objects deleted")),
         )
         .await
-        .map_err(refused)?;
+        .map_err(repository_failure)?;
         drop(meter);
-        done.push(Done {
+        results.push(RepositoryExpiry {
             repository: opened.config.name,
             preview: args.preview,
             expiry,
         });
     }
-    if done.is_empty() {
+    if results.is_empty() {
         return Err(Failure::usage(format!(
             "no retention policy is configured in \"{}\": add `retention = {{ within = \"14d\" }}` to \
              [[archive.repositories]], or use an option such as --within 14d",
@@ -115,19 +115,19 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         )));
     }
     match format {
-        Format::Json => output::json(&done),
-        Format::Table => done.iter().try_for_each(print),
+        Format::Json => output::json(&results),
+        Format::Table => results.iter().try_for_each(print),
     }
 }
 
 /// Returns the policy given on the command line, or else the repository's configured policy.
-fn policy(args: &Args, opened: &Opened) -> Result<Option<Policy>, Failure> {
+fn policy(args: &Args, opened: &OpenedRepository) -> Result<Option<RetentionPolicy>, Failure> {
     let calendar = [args.daily, args.weekly, args.monthly, args.yearly];
     let given = args.last.is_some() || args.within.is_some() || calendar.iter().any(Option::is_some);
     let mut policy = match (&opened.config.retention, given) {
         (None, false) => return Ok(None),
         (Some(kept), false) => kept.clone(),
-        (configured, true) => Policy {
+        (configured, true) => RetentionPolicy {
             last: args.last,
             within: args.within,
             daily: args.daily.unwrap_or(0),
@@ -142,30 +142,30 @@ fn policy(args: &Args, opened: &Opened) -> Result<Option<Policy>, Failure> {
     Ok(Some(policy))
 }
 
-fn print(done: &Done) -> Result<(), Failure> {
-    let expiry = &done.expiry;
-    output::line(format!("repository {}", done.repository))?;
+fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
+    let expiry = &result.expiry;
+    output::line(format!("repository {}", result.repository))?;
     for kept in &expiry.verdict.kept {
         output::one_line(format!("  keep    {}  {}", kept.backup, reasons(kept)))?;
     }
-    for going in &expiry.going {
-        let state = match (going.marked_ms, going.finished) {
-            (None, _) if done.preview => format!("would be marked for deletion after {}", time(going.due_ms)),
-            (None, _) => format!("now marked for deletion after {}", time(going.due_ms)),
-            (Some(_), _) => format!("already marked for deletion after {}", time(going.due_ms)),
+    for expiring in &expiry.going {
+        let state = match (expiring.marked_ms, expiring.finished) {
+            (None, _) if result.preview => format!("would be marked for deletion after {}", time(expiring.due_ms)),
+            (None, _) => format!("now marked for deletion after {}", time(expiring.due_ms)),
+            (Some(_), _) => format!("already marked for deletion after {}", time(expiring.due_ms)),
         };
-        let unfinished = if going.finished { "" } else { "  (never finished)" };
+        let unfinished = if expiring.finished { "" } else { "  (never finished)" };
         output::line(format!(
             "  expire  {}  {}, {state}{unfinished}",
-            going.backup,
-            bytes(going.stored_bytes)
+            expiring.backup,
+            bytes(expiring.stored_bytes)
         ))?;
     }
     let segments: u64 = expiry
         .verdict
         .wal
         .iter()
-        .map(|doomed| doomed.span.last - doomed.span.first + 1)
+        .map(|range| range.span.last - range.span.first + 1)
         .sum();
     if segments > 0 {
         output::line(format!(
@@ -173,8 +173,8 @@ fn print(done: &Done) -> Result<(), Failure> {
             bytes(expiry.wal_bytes)
         ))?;
     }
-    for (sort, what) in BESIDE {
-        let all: Vec<&Leaving> = expiry.beside.iter().filter(|one| one.sort == sort).collect();
+    for (sort, what) in AUXILIARY_LABELS {
+        let all: Vec<&ExpiringItem> = expiry.beside.iter().filter(|one| one.sort == sort).collect();
         let marked = all.iter().filter(|one| one.marked_ms.is_some()).count();
         let Some(first) = all.iter().map(|one| one.due_ms).min() else {
             continue;
@@ -198,11 +198,11 @@ fn print(done: &Done) -> Result<(), Failure> {
             output::line(format!("  recovery window {when} expiration: none"))?;
         }
         for window in windows {
-            output::line(format!("  recovery window {when} expiration: {}", shown(window)))?;
+            output::line(format!("  recovery window {when} expiration: {}", format_window(window)))?;
         }
     }
     let deleted = &expiry.deleted;
-    if !done.preview {
+    if !result.preview {
         output::line(format!(
             "  deleted: {} backups, {} segments, {} other objects, {}",
             deleted.backups.len(),
@@ -214,7 +214,7 @@ fn print(done: &Done) -> Result<(), Failure> {
     Ok(())
 }
 
-fn shown(window: &Window) -> String {
+fn format_window(window: &RestoreWindow) -> String {
     let to = window.to_ms.map_or_else(|| window.to.clone(), time);
     format!(
         "{} to {to}, on timeline {} ({} backups)",
@@ -224,28 +224,28 @@ fn shown(window: &Window) -> String {
     )
 }
 
-fn reasons(kept: &Kept) -> String {
+fn reasons(kept: &KeptBackup) -> String {
     let words: Vec<String> = kept.reasons.iter().map(reason).collect();
     words.join(", ")
 }
 
-fn reason(reason: &Reason) -> String {
+fn reason(reason: &KeepReason) -> String {
     match reason {
-        Reason::Last => "within the retention count".to_owned(),
-        Reason::Within => "within the recovery window".to_owned(),
-        Reason::BeginsWindow => "starts the recovery window".to_owned(),
-        Reason::Daily => "daily".to_owned(),
-        Reason::Weekly => "weekly".to_owned(),
-        Reason::Monthly => "monthly".to_owned(),
-        Reason::Yearly => "yearly".to_owned(),
-        Reason::Pinned(None) => "pinned".to_owned(),
-        Reason::Pinned(Some(until)) => format!("pinned until {}", time(*until)),
-        Reason::Held => "legal hold".to_owned(),
-        Reason::Newest => "newest complete backup".to_owned(),
-        Reason::NewestProven => "newest restore-tested backup".to_owned(),
-        Reason::WaitingForWal => "waiting for WAL".to_owned(),
-        Reason::UnderWay => "in progress".to_owned(),
-        Reason::NeededBy(id) => format!("required by incremental backup {id}"),
+        KeepReason::Last => "within the retention count".to_owned(),
+        KeepReason::Within => "within the recovery window".to_owned(),
+        KeepReason::BeginsWindow => "starts the recovery window".to_owned(),
+        KeepReason::Daily => "daily".to_owned(),
+        KeepReason::Weekly => "weekly".to_owned(),
+        KeepReason::Monthly => "monthly".to_owned(),
+        KeepReason::Yearly => "yearly".to_owned(),
+        KeepReason::Pinned(None) => "pinned".to_owned(),
+        KeepReason::Pinned(Some(until)) => format!("pinned until {}", time(*until)),
+        KeepReason::Held => "legal hold".to_owned(),
+        KeepReason::Newest => "newest complete backup".to_owned(),
+        KeepReason::NewestProven => "newest restore-tested backup".to_owned(),
+        KeepReason::WaitingForWal => "waiting for WAL".to_owned(),
+        KeepReason::UnderWay => "in progress".to_owned(),
+        KeepReason::NeededBy(id) => format!("required by incremental backup {id}"),
     }
 }
 

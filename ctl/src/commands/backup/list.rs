@@ -2,10 +2,10 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, text_or_dash};
-use crate::repositories::{Opened, Which, refused};
-use crate::wall_time::{span, utc};
+use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
+use crate::wall_time::{format_duration, utc};
 use repository::{
-    Catalogue, Hole, Inventory, Pin, Proof, Tablespace, chain, inventory_for_all, marked, pins, proofs,
+    BackupMetadata, WalGap, Inventory, Pin, DrillProof, Tablespace, chain, inventory_for_all, deletion_due_times, pins, drill_proofs,
     unreliable,
 };
 use serde::Serialize;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// A backup as printed by `list` and `show`.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct BackupSummary<'a> {
     id: &'a str,
     /// `complete`, `waiting-for-wal`, or `broken` if a backup that it depends on is missing.
     state: &'a str,
@@ -28,7 +28,7 @@ struct Shown<'a> {
     stored_bytes: u64,
     parts: usize,
     server_version: u32,
-    missing_wal: Vec<Hole>,
+    missing_wal: Vec<WalGap>,
     /// Tablespaces outside the data directory, with their size in this backup.
     tablespaces: &'a [Tablespace],
     /// For an incremental backup, the backup on which it is based.
@@ -44,24 +44,24 @@ struct Shown<'a> {
 }
 
 /// Deletion marks, pins and drill results, which are stored separately from the backups.
-struct Notes {
-    going: BTreeMap<String, i64>,
+struct BackupAnnotations {
+    marked_for_deletion: BTreeMap<String, i64>,
     pins: Vec<Pin>,
-    proofs: Vec<Proof>,
+    proofs: Vec<DrillProof>,
 }
 
-impl Notes {
-    async fn read(opened: &Opened) -> Result<Notes, Failure> {
-        let (repository, line) = (&opened.repository, &opened.line);
-        Ok(Notes {
-            going: marked(repository, line).await.map_err(refused)?,
-            pins: pins(repository, line).await.map_err(refused)?,
-            proofs: proofs(repository, line).await.map_err(refused)?,
+impl BackupAnnotations {
+    async fn read(opened: &OpenedRepository) -> Result<BackupAnnotations, Failure> {
+        let (repository, line) = (&opened.repository, &opened.incarnation_key);
+        Ok(BackupAnnotations {
+            marked_for_deletion: deletion_due_times(repository, line).await.map_err(repository_failure)?,
+            pins: pins(repository, line).await.map_err(repository_failure)?,
+            proofs: drill_proofs(repository, line).await.map_err(repository_failure)?,
         })
     }
 }
 
-impl Shown<'_> {
+impl BackupSummary<'_> {
     /// Returns the text of the NOTE column.
     fn note(&self) -> String {
         let mut notes = Vec::new();
@@ -94,9 +94,9 @@ impl Shown<'_> {
     }
 }
 
-fn shown<'a>(entry: &'a Catalogue, all: &[Catalogue], there: &Inventory, notes: &Notes) -> Shown<'a> {
-    let missing_wal = entry.lacks(there);
-    Shown {
+fn summarize<'a>(entry: &'a BackupMetadata, all: &[BackupMetadata], inventory: &Inventory, notes: &BackupAnnotations) -> BackupSummary<'a> {
+    let missing_wal = entry.missing_wal(inventory);
+    BackupSummary {
         id: &entry.id,
         state: match (chain(all, &entry.id), missing_wal.is_empty()) {
             (None, _) => "broken",
@@ -119,7 +119,7 @@ fn shown<'a>(entry: &'a Catalogue, all: &[Catalogue], there: &Inventory, notes: 
         warning: unreliable(all, &entry.id).map(|found| found.to_string()),
         tablespaces: &entry.tablespaces,
         parent: entry.parent.as_deref(),
-        expires_unix_ms: notes.going.get(&entry.id).copied(),
+        expires_unix_ms: notes.marked_for_deletion.get(&entry.id).copied(),
         proven_unix_ms: notes
             .proofs
             .iter()
@@ -135,16 +135,16 @@ fn shown<'a>(entry: &'a Catalogue, all: &[Catalogue], there: &Inventory, notes: 
     }
 }
 
-pub async fn list(format: Format, which: &Which) -> Result<(), Failure> {
-    let opened = which.open().await?;
+pub async fn list(format: Format, repository_args: &RepositoryArgs) -> Result<(), Failure> {
+    let opened = repository_args.open().await?;
     let entries = opened.backups().await?;
-    let there = inventory_for_all(&opened.repository, &opened.line, &entries)
+    let inventory = inventory_for_all(&opened.repository, &opened.incarnation_key, &entries)
         .await
-        .map_err(refused)?;
-    let notes = Notes::read(&opened).await?;
-    let all: Vec<Shown> = entries
+        .map_err(repository_failure)?;
+    let notes = BackupAnnotations::read(&opened).await?;
+    let all: Vec<BackupSummary> = entries
         .iter()
-        .map(|entry| shown(entry, &entries, &there, &notes))
+        .map(|entry| summarize(entry, &entries, &inventory, &notes))
         .collect();
     if let Some(newest) = all.iter().rev().find_map(|backup| backup.warning.as_ref()) {
         eprintln!("warning: {newest}");
@@ -160,7 +160,7 @@ pub async fn list(format: Format, which: &Which) -> Result<(), Failure> {
             backup.id.to_owned(),
             backup.state.to_owned(),
             utc(milliseconds(backup.ended_unix_ms)),
-            span(milliseconds(backup.ended_unix_ms - backup.begun_unix_ms)),
+            format_duration(milliseconds(backup.ended_unix_ms - backup.begun_unix_ms)),
             backup.node.to_owned(),
             backup.timeline.to_string(),
             backup.stop_lsn.clone(),
@@ -172,20 +172,20 @@ pub async fn list(format: Format, which: &Which) -> Result<(), Failure> {
     output::table(&headings, rows)
 }
 
-pub async fn show(format: Format, which: &Which, id: &str) -> Result<(), Failure> {
-    let opened = which.open().await?;
+pub async fn show(format: Format, repository_args: &RepositoryArgs, id: &str) -> Result<(), Failure> {
+    let opened = repository_args.open().await?;
     let entries = opened.backups().await?;
-    let there = inventory_for_all(&opened.repository, &opened.line, &entries)
+    let inventory = inventory_for_all(&opened.repository, &opened.incarnation_key, &entries)
         .await
-        .map_err(refused)?;
+        .map_err(repository_failure)?;
     let entry = entries.iter().find(|entry| entry.id == id).ok_or_else(|| {
         Failure::refused(
             "no-such-backup",
             format!("backup \"{id}\" does not exist or is unfinished: see `pgctl backup list`"),
         )
     })?;
-    let notes = Notes::read(&opened).await?;
-    let backup = shown(entry, &entries, &there, &notes);
+    let notes = BackupAnnotations::read(&opened).await?;
+    let backup = summarize(entry, &entries, &inventory, &notes);
     if let Some(warning) = &backup.warning {
         eprintln!("warning: {warning}");
     }
@@ -195,7 +195,7 @@ pub async fn show(format: Format, which: &Which, id: &str) -> Result<(), Failure
     let missing: Vec<String> = backup
         .missing_wal
         .iter()
-        .map(|hole| format!("{} to {}", hole.first, hole.last))
+        .map(|gap| format!("{} to {}", gap.first, gap.last))
         .collect();
     let lines = [
         ("backup", backup.id.to_owned()),

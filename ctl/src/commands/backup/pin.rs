@@ -2,8 +2,8 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::repositories::{Which, refused};
-use crate::wall_time::{now_ms, to_come, utc};
+use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::wall_time::{now_ms, parse_future_time, utc};
 use repository::{Error, Pin, pin as set, unpin as take};
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ pub struct PinArgs {
     #[arg(long, value_name = "TEXT", default_value = "", value_parser = limits::text_argument)]
     reason: String,
     #[command(flatten)]
-    which: Which,
+    which: RepositoryArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -34,7 +34,7 @@ pub struct UnpinArgs {
     #[arg(long)]
     hold: bool,
     #[command(flatten)]
-    which: Which,
+    which: RepositoryArgs,
 }
 
 #[derive(Serialize)]
@@ -53,8 +53,8 @@ struct Unpinned {
 
 /// Pins the backup in every configured repository that has it.
 pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
-    let until_ms = to_come("--until", args.until.as_deref())?;
-    let mine = Pin {
+    let until_ms = parse_future_time("--until", args.until.as_deref())?;
+    let new_pin = Pin {
         backup: args.id.clone(),
         until_ms,
         hold: args.hold,
@@ -64,10 +64,10 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     let mut pinned = Vec::new();
     let mut errors = Vec::new();
     for opened in args.which.open_each_to_change().await? {
-        match set(&opened.repository, &opened.line, &mine).await {
+        match set(&opened.repository, &opened.incarnation_key, &new_pin).await {
             Ok(()) => pinned.push(Pinned {
                 repository: opened.config.name,
-                pin: mine.clone(),
+                pin: new_pin.clone(),
             }),
             Err(error) => {
                 eprintln!(
@@ -81,19 +81,19 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     if pinned.is_empty()
         && let Some(error) = errors.pop()
     {
-        return Err(refused(error));
+        return Err(repository_failure(error));
     }
     check_complete(&errors)?;
     if format == Format::Json {
         return output::json(&pinned);
     }
-    let how = match (args.hold, until_ms) {
+    let status = match (args.hold, until_ms) {
         (true, _) => "on legal hold until removed with `pgctl backup unpin --hold`".to_owned(),
         (_, Some(until)) => format!("kept until {}", utc(u64::try_from(until).unwrap_or(0))),
         _ => "kept until unpinned with `pgctl backup unpin`".to_owned(),
     };
     for one in &pinned {
-        output::line(format!("{} in {}: {how}", args.id, one.repository))?;
+        output::line(format!("{} in {}: {status}", args.id, one.repository))?;
     }
     Ok(())
 }
@@ -108,7 +108,7 @@ fn check_complete(errors: &[Error]) -> Result<(), Failure> {
         Some(error) => Err(Failure::Refused {
             id: "repository".to_owned(),
             message: format!("could not pin the backup in every repository: {error}"),
-            next: "The other pins remain. Fix the cause, then repeat the command.".to_owned(),
+            hint: "The other pins remain. Fix the cause, then repeat the command.".to_owned(),
         }),
     }
 }
@@ -116,9 +116,9 @@ fn check_complete(errors: &[Error]) -> Result<(), Failure> {
 pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
     let mut done = Vec::new();
     for opened in args.which.open_each_to_change().await? {
-        let taken_off = take(&opened.repository, &opened.line, &args.id, args.hold)
+        let taken_off = take(&opened.repository, &opened.incarnation_key, &args.id, args.hold)
             .await
-            .map_err(refused)?;
+            .map_err(repository_failure)?;
         done.push(Unpinned {
             repository: opened.config.name,
             backup: args.id.clone(),

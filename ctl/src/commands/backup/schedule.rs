@@ -4,45 +4,45 @@ use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash, text_or_dash};
 use crate::session::Session;
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{ScheduleReply, ScheduleRequest, ScheduledWork, WorkRecord};
 use std::time::Duration;
 
-const WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of finished runs that the table shows.
-const SHOWN: usize = 10;
+const MAX_TABLE_RECORDS: usize = 10;
 
 pub async fn show(globals: &Globals) -> Result<(), Failure> {
-    print(globals.output, &asked(globals).await?)
+    print(globals.output, &fetch_schedule(globals).await?)
 }
 
 /// Returns the IDs of the running jobs, which include unfinished backups.
-pub async fn under_way(globals: &Globals) -> Result<Vec<String>, Failure> {
-    let work = asked(globals).await?.work.into_iter();
+pub async fn running_job_ids(globals: &Globals) -> Result<Vec<String>, Failure> {
+    let work = fetch_schedule(globals).await?.work.into_iter();
     Ok(work.filter_map(|work| Some(work.running?.id)).collect())
 }
 
-async fn asked(globals: &Globals) -> Result<ScheduleReply, Failure> {
+async fn fetch_schedule(globals: &Globals) -> Result<ScheduleReply, Failure> {
     let session = globals.session()?;
     let cluster = session.cluster().await?;
-    let mut silent = Vec::new();
+    let mut errors = Vec::new();
     for member in &cluster.members {
-        match ask(&session, &member.peer).await {
+        match fetch_from_peer(&session, &member.peer).await {
             Ok(reply) => return Ok(reply),
-            Err(error) => silent.push(format!("{} ({}): {error}", member.name, member.peer)),
+            Err(error) => errors.push(format!("{} ({}): {error}", member.name, member.peer)),
         }
     }
-    Err(Failure::Unreachable { tried: silent })
+    Err(Failure::Unreachable { tried: errors })
 }
 
-async fn ask(session: &Session, peer: &str) -> Result<ScheduleReply, String> {
-    let asked = async {
+async fn fetch_from_peer(session: &Session, peer: &str) -> Result<ScheduleReply, String> {
+    let request = async {
         let channel = session.connect(peer).await?;
         let reply = ArchiveClient::new(channel).schedule(ScheduleRequest {}).await;
         reply.map_err(|status| status.message().to_owned())
     };
-    match tokio::time::timeout(WITHIN, asked).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_) => Err("request timed out".to_owned()),
     }
@@ -53,17 +53,17 @@ fn print(format: Format, reply: &ScheduleReply) -> Result<(), Failure> {
         return output::json(reply);
     }
     let headings = ["JOB", "SCHEDULE", "NEXT", "RUNNING", "LAST SUCCESS", "NODE"];
-    output::table(&headings, reply.work.iter().map(work))?;
+    output::table(&headings, reply.work.iter().map(job_row))?;
     if reply.records.is_empty() {
         return Ok(());
     }
     output::line("")?;
     let headings = ["ENDED", "JOB", "OUTCOME", "ATTEMPT", "NODE", "DURATION", "DETAIL"];
-    let skipped = reply.records.len().saturating_sub(SHOWN);
-    output::table(&headings, reply.records.iter().skip(skipped).map(record))
+    let skipped = reply.records.len().saturating_sub(MAX_TABLE_RECORDS);
+    output::table(&headings, reply.records.iter().skip(skipped).map(record_row))
 }
 
-fn work(work: &ScheduledWork) -> Vec<String> {
+fn job_row(work: &ScheduledWork) -> Vec<String> {
     let running = work
         .running
         .as_ref()
@@ -82,7 +82,7 @@ fn work(work: &ScheduledWork) -> Vec<String> {
     ]
 }
 
-fn record(record: &WorkRecord) -> Vec<String> {
+fn record_row(record: &WorkRecord) -> Vec<String> {
     let what = if record.id.is_empty() {
         record.text.clone()
     } else {
@@ -94,7 +94,7 @@ fn record(record: &WorkRecord) -> Vec<String> {
         record.outcome.clone(),
         record.attempt.to_string(),
         text_or_dash(&record.node),
-        span(record.ended_unix_ms.saturating_sub(record.began_unix_ms)),
+        format_duration(record.ended_unix_ms.saturating_sub(record.began_unix_ms)),
         what,
     ]
 }

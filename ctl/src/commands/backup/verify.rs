@@ -2,9 +2,9 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
-use crate::repositories::{Opened, Which, refused};
+use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::now_ms;
-use repository::{Repository, Share, Verified, Wrong, encrypt_in_place, mend, verify};
+use repository::{Repository, Sample, VerifyReport, DefectKind, encrypt_in_place, repair, verify};
 use serde::Serialize;
 
 const DAY_MS: i64 = 86_400_000;
@@ -21,14 +21,14 @@ pub struct Args {
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
-    which: Which,
+    which: RepositoryArgs,
 }
 
 #[derive(Serialize)]
-struct Done {
+struct RepositoryVerification {
     repository: String,
     #[serde(flatten)]
-    verified: Verified,
+    verified: VerifyReport,
 }
 
 fn percent(text: &str) -> Result<f64, String> {
@@ -36,71 +36,71 @@ fn percent(text: &str) -> Result<f64, String> {
         .trim_end_matches('%')
         .parse()
         .map_err(|_| "expected a percentage, such as 5%".to_owned())?;
-    let right = text.ends_with('%') && number > 0.0 && number <= 100.0;
-    right
+    let is_valid = text.ends_with('%') && number > 0.0 && number <= 100.0;
+    is_valid
         .then_some(number / 100.0)
         .ok_or_else(|| "percentage must be greater than 0% and at most 100%".to_owned())
 }
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let round = u64::try_from(now_ms() / DAY_MS).unwrap_or(0);
-    let share = args.share.map(|part| Share { part, round });
+    let share = args.share.map(|part| Sample { fraction: part, round });
     let opened = match args.repair {
         true => args.which.open_each_to_change().await?,
         false => args.which.open_each().await?,
     };
     let sources = sources(args, &opened).await?;
-    let mut done = Vec::new();
+    let mut results = Vec::new();
     for one in &opened {
         let name = &one.config.name;
-        let mut meter = Meter::of(name);
-        let progress = |read, all| meter.tell(format!("{} of {}", bytes(read), bytes(all)));
-        let mut verified = verify(&one.repository, &one.line, share, args.id.as_deref(), progress)
+        let mut meter = Meter::new(name);
+        let progress = |read, all| meter.update(format!("{} of {}", bytes(read), bytes(all)));
+        let mut verified = verify(&one.repository, &one.incarnation_key, share, args.id.as_deref(), progress)
             .await
-            .map_err(refused)?;
+            .map_err(repository_failure)?;
         drop(meter);
         if args.repair {
-            mend(&one.repository, &one.line, &sources, &mut verified.findings)
+            repair(&one.repository, &one.incarnation_key, &sources, &mut verified.findings)
                 .await
-                .map_err(refused)?;
-            encrypt_in_place(&one.repository, &one.line, &mut verified.findings)
+                .map_err(repository_failure)?;
+            encrypt_in_place(&one.repository, &one.incarnation_key, &mut verified.findings)
                 .await
-                .map_err(refused)?;
+                .map_err(repository_failure)?;
         }
-        done.push(Done {
+        results.push(RepositoryVerification {
             repository: name.clone(),
             verified,
         });
     }
     match format {
-        Format::Json => output::json(&done)?,
-        Format::Table => done.iter().try_for_each(print)?,
+        Format::Json => output::json(&results)?,
+        Format::Table => results.iter().try_for_each(print)?,
     }
-    for one in &done {
+    for one in &results {
         for warning in &one.verified.warnings {
             eprintln!("warning: repository \"{}\": {warning}", one.repository);
         }
     }
-    let all = done.iter().flat_map(|one| &one.verified.findings);
+    let all = results.iter().flat_map(|one| &one.verified.findings);
     let (unencrypted, damaged): (Vec<_>, Vec<_>) = all
         .filter(|finding| finding.mended_from.is_none())
-        .partition(|finding| finding.wrong == Wrong::Unencrypted);
-    let (unencrypted, left) = (unencrypted.len(), damaged.len());
-    if left == 0 && unencrypted == 0 {
+        .partition(|finding| finding.wrong == DefectKind::Unencrypted);
+    let (unencrypted, unrepaired) = (unencrypted.len(), damaged.len());
+    if unrepaired == 0 && unencrypted == 0 {
         return Ok(());
     }
-    if left == 0 {
+    if unrepaired == 0 {
         return Err(Failure::Refused {
             id: "unencrypted".to_owned(),
             message: format!("{unencrypted} objects in an encrypted repository are readable without the key"),
-            next: "Configure the key on every node, then encrypt the objects with `pgctl backup verify --repair`."
+            hint: "Configure the key on every node, then encrypt the objects with `pgctl backup verify --repair`."
                 .to_owned(),
         });
     }
     Err(Failure::Refused {
         id: "damaged".to_owned(),
-        message: format!("{left} objects are damaged, missing or invalid"),
-        next: if args.repair {
+        message: format!("{unrepaired} objects are damaged, missing or invalid"),
+        hint: if args.repair {
             "No repository has intact copies. Take a new backup with `pgctl backup create`."
         } else {
             "Retry with --repair if you have another repository, or take a new backup with `pgctl backup \
@@ -111,16 +111,16 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
 }
 
 /// Returns the repair sources: all configured repositories, even if only one is being verified.
-async fn sources(args: &Args, opened: &[Opened]) -> Result<Vec<Repository>, Failure> {
+async fn sources(args: &Args, opened: &[OpenedRepository]) -> Result<Vec<Repository>, Failure> {
     if !args.repair {
         return Ok(Vec::new());
     }
-    let every = Which {
+    let all_repositories = RepositoryArgs {
         repository: None,
         ..args.which.clone()
     };
     let mut sources: Vec<Repository> = opened.iter().map(|one| one.repository.clone()).collect();
-    for config in every.read_each()?.0 {
+    for config in all_repositories.read_each()?.0 {
         if sources.iter().any(|source| source.name() == config.name) {
             continue;
         }
@@ -135,12 +135,12 @@ async fn sources(args: &Args, opened: &[Opened]) -> Result<Vec<Repository>, Fail
     Ok(sources)
 }
 
-fn print(done: &Done) -> Result<(), Failure> {
-    let verified = &done.verified;
+fn print(result: &RepositoryVerification) -> Result<(), Failure> {
+    let verified = &result.verified;
     output::line(format!(
         "repository {}: read {} of {} objects, {} of {}; {} backups intact with {} tablespaces, {} pages \
          with valid checksums",
-        done.repository,
+        result.repository,
         verified.objects,
         verified.all_objects,
         bytes(verified.stored_bytes),
@@ -150,16 +150,16 @@ fn print(done: &Done) -> Result<(), Failure> {
         verified.pages
     ))?;
     for finding in &verified.findings {
-        let mended = finding
+        let repaired = finding
             .mended_from
             .as_ref()
             .map(|from| match finding.wrong {
-                Wrong::Unencrypted => "; now ENCRYPTED".to_owned(),
+                DefectKind::Unencrypted => "; now ENCRYPTED".to_owned(),
                 _ => format!("; REPAIRED from {from}"),
             })
             .unwrap_or_default();
         output::line(format!(
-            "  {}: {}: {}{mended}",
+            "  {}: {}: {}{repaired}",
             finding.wrong, finding.key, finding.why
         ))?;
     }

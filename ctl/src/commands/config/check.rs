@@ -1,6 +1,6 @@
 //! `pgctl config check`: validates settings and the lease timing constraints.
 
-use super::super::Frame;
+use super::super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent};
@@ -9,11 +9,11 @@ use agent_core::timing::TimingProfile;
 use proto::control::{Assignment, CheckSettingsRequest, SettingsCheck, TimingCheck};
 
 /// Asks an agent to validate `assignments` against the current settings.
-pub async fn online(frame: &Frame, assignments: Vec<Assignment>) -> Result<(), Failure> {
+pub async fn online(ctx: &CommandContext, assignments: Vec<Assignment>) -> Result<(), Failure> {
     let request = CheckSettingsRequest { assignments };
-    let ask = async |mut client: Client| client.check_settings(request.clone()).await;
-    let check = frame.session.call(Intent::Read, ask).await?;
-    finish(frame.format, &check)
+    let rpc = async |mut client: Client| client.check_settings(request.clone()).await;
+    let check = ctx.session.call(Intent::Read, rpc).await?;
+    finish(ctx.format, &check)
 }
 
 /// Validates `assignments` locally, against a timing profile and the default settings.

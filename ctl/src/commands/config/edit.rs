@@ -1,6 +1,6 @@
 //! `pgctl config edit`: edits the cluster settings in a text editor.
 
-use super::super::Frame;
+use super::super::CommandContext;
 use super::{change, read, report};
 use crate::failure::Failure;
 use crate::output::{self, confirm};
@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Opens the settings in an editor, and applies the changes after confirmation.
-pub async fn run(frame: &Frame, yes: bool) -> Result<(), Failure> {
-    let before = read(frame).await?;
+pub async fn run(ctx: &CommandContext, yes: bool) -> Result<(), Failure> {
+    let before = read(ctx).await?;
     let file = TemporaryFile::create(&page(&before))?;
     edit(&file.path)?;
-    let edited = limits::read_to_string(&file.path).map_err(|error| failed(&file.path, &error))?;
+    let edited = limits::read_to_string(&file.path).map_err(|error| temp_file_error(&file.path, &error))?;
     let assignments = changes(&before, &edited)?;
     if assignments.is_empty() {
         return output::line("nothing was changed");
@@ -34,8 +34,8 @@ pub async fn run(frame: &Frame, yes: bool) -> Result<(), Failure> {
         eprintln!("{key}: {} -> {value}", old.unwrap_or("-"));
     }
     confirm("Apply these changes?", yes)?;
-    let changed = change(frame, before.version, assignments).await?;
-    report(frame, &changed)
+    let changed = change(ctx, before.version, assignments).await?;
+    report(ctx, &changed)
 }
 
 /// Formats the settings as `key = value` lines, each preceded by its description.
@@ -52,11 +52,11 @@ fn page(settings: &Settings) -> String {
             setting.doc, setting.allowed, setting.default
         );
         // `custom` means that no profile matches. It cannot be assigned, so the line is commented out.
-        let hidden = if setting.value == "custom" { "# " } else { "" };
+        let comment_prefix = if setting.value == "custom" { "# " } else { "" };
         // Each entry of `postgres.hba` and `postgres.ident` gets its own line.
         let mut values = setting.value.split('\n');
         let first = values.next().unwrap_or_default();
-        let _ = writeln!(page, "{hidden}{} = {first}", setting.key);
+        let _ = writeln!(page, "{comment_prefix}{} = {first}", setting.key);
         for value in values {
             let _ = writeln!(page, "{} = {value}", setting.key);
         }
@@ -71,7 +71,7 @@ fn page(settings: &Settings) -> String {
 /// Returns the assignments that differ from `before`. They keep the file's order, so that individual timing parameters
 /// override the profile.
 fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> {
-    let mut wanted: Vec<(String, String)> = Vec::new();
+    let mut entries: Vec<(String, String)> = Vec::new();
     for (index, line) in edited.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
@@ -84,22 +84,22 @@ fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> 
             )));
         };
         let key = key.trim();
-        let is_rule = matches!(key, "postgres.hba" | "postgres.ident");
+        let is_multiline = matches!(key, "postgres.hba" | "postgres.ident");
         // Keep the quotes in `pg_hba.conf` and `pg_ident.conf` entries, which may contain quoted names.
-        let value = match is_rule {
+        let value = match is_multiline {
             true => value.trim(),
             false => value.trim().trim_matches('"'),
         };
-        match wanted.iter_mut().find(|(known, _)| is_rule && known == key) {
+        match entries.iter_mut().find(|(known, _)| is_multiline && known == key) {
             Some((_, rules)) => {
                 rules.push('\n');
                 rules.push_str(value);
             }
-            None => wanted.push((key.to_owned(), value.to_owned())),
+            None => entries.push((key.to_owned(), value.to_owned())),
         }
     }
     let removed = before.settings.iter().filter(|setting| {
-        setting.key.starts_with("postgres.") && !wanted.iter().any(|(key, _)| *key == setting.key)
+        setting.key.starts_with("postgres.") && !entries.iter().any(|(key, _)| *key == setting.key)
     });
     let removed: Vec<Assignment> = removed
         .map(|setting| Assignment {
@@ -112,7 +112,7 @@ fn changes(before: &Settings, edited: &str) -> Result<Vec<Assignment>, Failure> 
         let mut known = before.settings.iter();
         !known.any(|setting| setting.key == *key && setting.value == *value)
     };
-    let changed = wanted.into_iter().filter(is_new).map(|(key, value)| Assignment {
+    let changed = entries.into_iter().filter(is_new).map(|(key, value)| Assignment {
         key,
         value,
         unset: false,
@@ -139,7 +139,7 @@ fn edit(path: &Path) -> Result<(), Failure> {
     }
 }
 
-fn failed(path: &Path, error: &std::io::Error) -> Failure {
+fn temp_file_error(path: &Path, error: &std::io::Error) -> Failure {
     Failure::local(format!(
         "could not access temporary file \"{}\": {error}",
         path.display()
@@ -160,7 +160,7 @@ impl TemporaryFile {
             .mode(0o600)
             .open(&path)
             .and_then(|mut file| file.write_all(content.as_bytes()));
-        written.map_err(|error| failed(&path, &error))?;
+        written.map_err(|error| temp_file_error(&path, &error))?;
         Ok(TemporaryFile { path })
     }
 }
@@ -190,12 +190,12 @@ mod tests {
     }
 
     #[test]
-    fn an_untouched_page_changes_nothing() {
+    fn unedited_file_changes_nothing() {
         assert_eq!(changes(&settings(), &page(&settings())), Ok(Vec::new()));
     }
 
     #[test]
-    fn only_what_differs_is_changed() {
+    fn assigns_only_changed_settings() {
         let edited = page(&settings()).replace("sync_standbys = 1", "sync_standbys = \"2\"");
         let expected = Assignment {
             key: "sync_standbys".to_owned(),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn postgresqls_own_settings_can_be_added_and_removed() {
+    fn adds_and_removes_postgres_parameters() {
         let mut before = settings();
         for (key, value) in [
             ("postgres.parameters.jit", "off"),
@@ -221,13 +221,13 @@ mod tests {
         let page = page(&before);
         assert_eq!(changes(&before, &page), Ok(Vec::new()), "{page}");
         let edited = page.replace("postgres.parameters.jit = off", "postgres.work_mem = 64MB");
-        let told: Vec<(String, bool)> = changes(&before, &edited)
+        let summary: Vec<(String, bool)> = changes(&before, &edited)
             .expect("understood")
             .into_iter()
             .map(|assignment| (assignment.key, assignment.unset))
             .collect();
         assert_eq!(
-            told,
+            summary,
             [
                 ("postgres.work_mem".to_owned(), false),
                 ("postgres.parameters.jit".to_owned(), true)
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_another_form_is_named() {
+    fn syntax_error_reports_line_number() {
         assert!(
             matches!(changes(&settings(), "sync_standbys: 2"), Err(Failure::Usage { message }) if message.contains("line 1"))
         );

@@ -1,11 +1,11 @@
 //! `pgctl ddl apply`: starts a rollout and reports its progress.
 
-use super::agents::{self, ask};
+use super::agents::{self, call_rollout};
 use super::planning::{self, Scripts};
 use super::rollout;
 use crate::cli::Globals;
 use crate::failure::Failure;
-use crate::output::{self, Format, confirm, plain};
+use crate::output::{self, Format, confirm, escape_control};
 use crate::quantity::quantity;
 use crate::session::{Intent, Session};
 use agent_core::units::Unit;
@@ -13,9 +13,9 @@ use ddl::plan::Step;
 use proto::rollout::{Limits, Plan, StartRequest, Status};
 use std::time::{Duration, Instant};
 
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long the agents may be unresponsive before the outcome is reported as unknown. The rollout itself continues.
-const SILENCE: Duration = Duration::from_secs(120);
+const NO_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Apply a schema change in resumable steps that survive failovers
 ///
@@ -33,12 +33,12 @@ pub struct Args {
     #[command(flatten)]
     scripts: Scripts,
     #[command(flatten)]
-    manner: Manner,
+    manner: RolloutOptions,
 }
 
 /// Rollout options.
 #[derive(Debug, clap::Args)]
-pub struct Manner {
+pub struct RolloutOptions {
     /// Maximum time that a step may spend acquiring its locks, in seconds
     #[arg(long, value_name = "SECONDS", default_value = "1800", value_parser = quantity::<u64>(Unit::Seconds, 1..=604_800))]
     lock_budget: u64,
@@ -47,8 +47,8 @@ pub struct Manner {
     #[arg(long, value_name = "SECONDS", value_parser = quantity::<u64>(Unit::Seconds, 1..=604_800))]
     cancel_blockers_older_than: Option<u64>,
     /// Cancel only sessions that logged in as one of these roles, or have one of these application names
-    #[arg(long, value_name = "role=NAME,app=NAME", value_delimiter = ',', value_parser = cancelled, requires = "cancel_blockers_older_than")]
-    cancel_only: Vec<Cancelled>,
+    #[arg(long, value_name = "role=NAME,app=NAME", value_delimiter = ',', value_parser = parse_cancel_target, requires = "cancel_blockers_older_than")]
+    cancel_only: Vec<CancelTarget>,
     /// Pause a backfill while a standby's replay lag exceeds this many megabytes
     #[arg(long, value_name = "MB", default_value = "64", value_parser = quantity::<u64>(Unit::Megabytes, 1..=1_000_000))]
     max_lag_mb: u64,
@@ -68,15 +68,15 @@ pub struct Manner {
 
 /// Selects the blocking sessions that may be canceled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Cancelled {
+enum CancelTarget {
     Role(String),
     Application(String),
 }
 
-fn cancelled(text: &str) -> Result<Cancelled, String> {
+fn parse_cancel_target(text: &str) -> Result<CancelTarget, String> {
     match text.split_once('=') {
-        Some(("role", name)) if !name.is_empty() => Ok(Cancelled::Role(name.to_owned())),
-        Some(("app", name)) if !name.is_empty() => Ok(Cancelled::Application(name.to_owned())),
+        Some(("role", name)) if !name.is_empty() => Ok(CancelTarget::Role(name.to_owned())),
+        Some(("app", name)) if !name.is_empty() => Ok(CancelTarget::Application(name.to_owned())),
         _ => Err("expected role=NAME for a role, or app=NAME for an application_name".to_owned()),
     }
 }
@@ -84,24 +84,24 @@ fn cancelled(text: &str) -> Result<Cancelled, String> {
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let planned = planning::plan(globals, &args.scripts).await?;
     let (name, database) = (&planned.name, &args.scripts.database);
-    begin(globals, name, database, &planned.steps, &args.manner).await
+    start_rollout(globals, name, database, &planned.steps, &args.manner).await
 }
 
 /// Prints the steps, asks for confirmation, starts the rollout, and follows it unless `--detach` is set.
-pub async fn begin(
+pub async fn start_rollout(
     globals: &Globals,
     name: &str,
     database: &str,
     steps: &[Step],
-    manner: &Manner,
+    options: &RolloutOptions,
 ) -> Result<(), Failure> {
-    planning::say(steps);
-    confirm(&question(steps, database), manner.yes)?;
+    planning::print_steps(steps);
+    confirm(&confirmation_prompt(steps, database), options.yes)?;
     let (mut cancel_roles, mut cancel_applications) = (Vec::new(), Vec::new());
-    for who in &manner.cancel_only {
-        match who {
-            Cancelled::Role(name) => cancel_roles.push(name.clone()),
-            Cancelled::Application(name) => cancel_applications.push(name.clone()),
+    for target in &options.cancel_only {
+        match target {
+            CancelTarget::Role(name) => cancel_roles.push(name.clone()),
+            CancelTarget::Application(name) => cancel_applications.push(name.clone()),
         }
     }
     let request = StartRequest {
@@ -109,13 +109,13 @@ pub async fn begin(
         plan: Some(Plan {
             name: name.to_owned(),
             database: database.to_owned(),
-            steps: planning::sent(steps),
+            steps: planning::steps_to_proto(steps),
             limits: Some(Limits {
-                lock_budget_s: manner.lock_budget,
-                cancel_blockers_s: manner.cancel_blockers_older_than.unwrap_or(0),
-                lag_bytes: manner.max_lag_mb << 20,
-                lag_ms: manner.max_lag_ms,
-                batch_ms: manner.batch_ms,
+                lock_budget_s: options.lock_budget,
+                cancel_blockers_s: options.cancel_blockers_older_than.unwrap_or(0),
+                lag_bytes: options.max_lag_mb << 20,
+                lag_ms: options.max_lag_ms,
+                batch_ms: options.batch_ms,
                 cancel_roles,
                 cancel_applications,
             }),
@@ -123,22 +123,22 @@ pub async fn begin(
     };
     let session = globals.session()?;
     let start = async |mut client: agents::Client| client.start(request.clone()).await;
-    let status = ask(&session, Intent::Write, start).await?;
-    if manner.detach {
+    let status = call_rollout(&session, Intent::Write, start).await?;
+    if options.detach {
         return rollout::show(globals.output, &status);
     }
-    let end = follow(&session, &request.request).await?;
-    finish(globals.output, &end)
+    let final_status = follow(&session, &request.request).await?;
+    finish(globals.output, &final_status)
 }
 
 /// Builds the confirmation prompt. It repeats the dangers, because it is the last text that the operator reads.
-fn question(steps: &[Step], database: &str) -> String {
+fn confirmation_prompt(steps: &[Step], database: &str) -> String {
     let count = match steps.len() {
         1 => "this step".to_owned(),
         count => format!("these {count} steps"),
     };
     let dangers: Vec<String> = planning::dangers(steps)
-        .map(|(number, finding)| format!("step {number}, {}: {}", finding.rule, plain(&finding.message)))
+        .map(|(number, finding)| format!("step {number}, {}: {}", finding.rule, escape_control(&finding.message)))
         .collect();
     if dangers.is_empty() {
         return format!("Run {count} in database \"{database}\"?");
@@ -154,14 +154,14 @@ fn question(steps: &[Step], database: &str) -> String {
 /// Prints progress until the rollout finishes, fails or is aborted.
 async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
     let mut last = String::new();
-    let mut heard = Instant::now();
+    let mut last_response = Instant::now();
     loop {
-        let silence = match agents::status(session).await {
+        let last_error = match agents::status(session).await {
             Ok(status) if status.rollout.as_ref().is_some_and(|rollout| rollout.id == id) => {
-                heard = Instant::now();
-                let line = rollout::line(&status);
+                last_response = Instant::now();
+                let line = rollout::progress_line(&status);
                 if line != last {
-                    eprintln!("{}", plain(&line));
+                    eprintln!("{}", escape_control(&line));
                     last = line;
                 }
                 let phase = status.rollout.as_ref().map(|rollout| rollout.phase.as_str());
@@ -171,23 +171,23 @@ async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
                 String::new()
             }
             // Either another rollout has started since, or this agent has not seen this rollout yet.
-            Ok(_) => match rollout::ended(session, id).await {
+            Ok(_) => match rollout::finished_status(session, id).await {
                 Some(ended) => return Ok(ended),
                 None => "the agents have no record of the rollout".to_owned(),
             },
             // The agent may have crashed, or a failover is in progress. The rollout resumes once there is a primary.
             Err(failure) => failure.message(),
         };
-        if heard.elapsed() > SILENCE {
+        if last_response.elapsed() > NO_RESPONSE_TIMEOUT {
             return Err(Failure::Unknown {
                 message: format!(
-                    "no agent has reported on the rollout for {} s: {silence}",
-                    SILENCE.as_secs()
+                    "no agent has reported on the rollout for {} s: {last_error}",
+                    NO_RESPONSE_TIMEOUT.as_secs()
                 ),
-                next: "The rollout continues in the background. Check `pgctl ddl status`.".to_owned(),
+                hint: "The rollout continues in the background. Check `pgctl ddl status`.".to_owned(),
             });
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -208,7 +208,7 @@ fn finish(format: Format, status: &Status) -> Result<(), Failure> {
         phase => Err(Failure::Refused {
             id: format!("rollout-{phase}"),
             message: format!("rollout {:?} {phase}: {}", rollout.name, rollout.message),
-            next: match phase {
+            hint: match phase {
                 "failed" => "Fix the cause and run `pgctl ddl resume`, or run `pgctl ddl abort`.".to_owned(),
                 _ => "Check `pgctl ddl status`.".to_owned(),
             },

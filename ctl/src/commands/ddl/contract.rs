@@ -1,6 +1,6 @@
 //! `pgctl ddl contract`: removes the old or the new version of a schema.
 
-use super::apply::{self, Manner};
+use super::apply::{self, RolloutOptions};
 use super::{agents, expand, versions};
 use crate::cli::Globals;
 use crate::failure::Failure;
@@ -44,14 +44,14 @@ pub struct Args {
     #[arg(long, value_name = "TEXT", value_parser = limits::text_argument)]
     reason: Option<String>,
     #[command(flatten)]
-    manner: Manner,
+    manner: RolloutOptions,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let session = versions::primary(&agents::patient(globals)?).await?;
-    let (_, known) = versions::look(&session, &args.database, &[]).await?;
-    let Some(version) = known.iter().find(|version| version.version == args.version) else {
-        let names: Vec<&str> = known.iter().map(|version| version.version.as_str()).collect();
+    let session = versions::primary(&agents::session_without_timeout(globals)?).await?;
+    let (_, all_versions) = versions::fetch_versions(&session, &args.database, &[]).await?;
+    let Some(version) = all_versions.iter().find(|version| version.version == args.version) else {
+        let names: Vec<&str> = all_versions.iter().map(|version| version.version.as_str()).collect();
         return Err(Failure::usage(if names.is_empty() {
             format!(
                 "database \"{}\" has no schema versions; see `pgctl ddl expand`",
@@ -71,8 +71,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         .iter()
         .map(ddl::expand::Table::sql)
         .collect();
-    let (facts, _) = versions::look(&session, &args.database, &tables).await?;
-    let how = Contraction {
+    let (facts, _) = versions::fetch_versions(&session, &args.database, &tables).await?;
+    let contraction = Contraction {
         keep: match (args.back, args.drop_views) {
             (true, _) => Keep::Old,
             (_, true) => Keep::Tables,
@@ -80,15 +80,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         },
         unused_for_s: (!args.force).then_some(args.unused_for),
     };
-    let steps = contract(version, &facts, &known, how).map_err(expand::refused)?;
-    let what = match how.keep {
+    let steps = contract(version, &facts, &all_versions, contraction).map_err(expand::report_errors)?;
+    let action = match contraction.keep {
         Keep::New => "contract",
         Keep::Old => "contract back",
         Keep::Tables => "drop the views of",
     };
-    let mut name = format!("{what} {}", args.version);
+    let mut name = format!("{action} {}", args.version);
     if let Some(reason) = args.reason.as_ref().filter(|_| args.force) {
         name.push_str(&format!(" (forced: {reason})"));
     }
-    apply::begin(globals, &name, &args.database, &steps, &args.manner).await
+    apply::start_rollout(globals, &name, &args.database, &steps, &args.manner).await
 }

@@ -1,11 +1,11 @@
 //! `pgctl ddl expand`: opens a new schema version alongside the old one.
 
-use super::apply::{self, Manner};
+use super::apply::{self, RolloutOptions};
 use super::{agents, files, planning, versions};
 use crate::cli::Globals;
 use crate::failure::Failure;
-use crate::output::{self, Format, plain};
-use ddl::expand::{self, Permits, Survey};
+use crate::output::{self, Format, escape_control};
+use ddl::expand::{self, Overrides, ValidatedExpansion};
 use ddl::plan::Step;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -48,28 +48,28 @@ pub struct Args {
     #[arg(long)]
     null_becomes_default: bool,
     #[command(flatten)]
-    manner: Manner,
+    manner: RolloutOptions,
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct ExpandPlanOutput<'a> {
     version: &'a str,
     database: &'a str,
     notes: &'a [String],
-    steps: Vec<ShownStep<'a>>,
+    steps: Vec<StepOutput<'a>>,
 }
 
 /// A step in the JSON output of `--plan`.
 #[derive(Serialize)]
-pub struct ShownStep<'a> {
+pub struct StepOutput<'a> {
     sql: &'a [String],
     class: &'static str,
     locks: &'a [(String, String)],
     undo: &'a [String],
 }
 
-pub fn shown(steps: &[Step]) -> Vec<ShownStep<'_>> {
-    let steps = steps.iter().map(|step| ShownStep {
+pub fn step_outputs(steps: &[Step]) -> Vec<StepOutput<'_>> {
+    let steps = steps.iter().map(|step| StepOutput {
         sql: &step.sql,
         class: step.class.name(),
         locks: &step.locks,
@@ -80,25 +80,25 @@ pub fn shown(steps: &[Step]) -> Vec<ShownStep<'_>> {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let texts = files::texts(&args.paths)?;
-    let change = planning::with_stack(move || expand::changes(&texts))?.map_err(refused)?;
+    let change = planning::with_stack(move || expand::changes(&texts))?.map_err(report_errors)?;
     let tables: Vec<String> = change.tables.keys().map(ToString::to_string).collect();
-    let session = versions::primary(&agents::patient(globals)?).await?;
-    let (facts, known) = versions::look(&session, &args.database, &tables).await?;
-    let permits = Permits {
+    let session = versions::primary(&agents::session_without_timeout(globals)?).await?;
+    let (facts, all_versions) = versions::fetch_versions(&session, &args.database, &tables).await?;
+    let overrides = Overrides {
         published: args.subscribers_ready,
         null_becomes_default: args.null_becomes_default,
     };
-    let Survey { expansion, notes } =
-        expand::survey(&args.version, &change, &facts, &known, permits).map_err(refused)?;
+    let ValidatedExpansion { expansion, notes } =
+        expand::validate_change(&args.version, &change, &facts, &all_versions, overrides).map_err(report_errors)?;
     let steps = expand::steps(&expansion)
         .map_err(|error| Failure::local(format!("could not serialize the schema version: {error}")))?;
     if args.plan {
         return match globals.output {
-            Format::Json => output::json(&Shown {
+            Format::Json => output::json(&ExpandPlanOutput {
                 version: &args.version,
                 database: &args.database,
                 notes: &notes,
-                steps: shown(&steps),
+                steps: step_outputs(&steps),
             }),
             Format::Table => {
                 for note in &notes {
@@ -112,18 +112,18 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         };
     }
     for note in &notes {
-        eprintln!("note: {}", plain(note));
+        eprintln!("note: {}", escape_control(note));
     }
     let name = format!("expand {}", args.version);
-    apply::begin(globals, &name, &args.database, &steps, &args.manner).await
+    apply::start_rollout(globals, &name, &args.database, &steps, &args.manner).await
 }
 
 /// Prints each error that blocks the change, and returns a usage failure.
-pub fn refused(refusals: Vec<String>) -> Failure {
-    for refusal in &refusals {
-        eprintln!("pgctl: {}", plain(refusal));
+pub fn report_errors(errors: Vec<String>) -> Failure {
+    for error in &errors {
+        eprintln!("pgctl: {}", escape_control(error));
     }
-    Failure::usage(match refusals.len() {
+    Failure::usage(match errors.len() {
         1 => "cannot perform the schema change".to_owned(),
         count => format!("cannot perform the schema change: found {count} problems"),
     })

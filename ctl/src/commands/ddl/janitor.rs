@@ -1,6 +1,6 @@
 //! `pgctl ddl janitor`: finds and repairs leftovers of earlier schema changes.
 
-use super::agents::{self, ask};
+use super::agents::{self, call_rollout};
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
@@ -30,8 +30,8 @@ pub struct Args {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let session = agents::patient(globals)?;
-    let found = look(&session, &args.database, false).await?;
+    let session = agents::session_without_timeout(globals)?;
+    let found = call_janitor(&session, &args.database, false).await?;
     if !args.repair || found.leftovers.iter().all(|leftover| leftover.repair.is_empty()) {
         return show(globals.output, &found);
     }
@@ -40,7 +40,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         .iter()
         .filter(|leftover| !leftover.repair.is_empty())
     {
-        eprintln!("  {};", output::plain(&leftover.repair));
+        eprintln!("  {};", output::escape_control(&leftover.repair));
     }
     confirm("Run these statements?", args.yes)?;
     let cluster = session.cluster().await?;
@@ -48,18 +48,18 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let primary = primary
         .ok_or_else(|| Failure::refused("no-primary", "the cluster has no primary; see `pgctl explain`"))?;
     // Validating a constraint may take hours.
-    let primary = session.only_with(primary.peer.clone(), std::time::Duration::from_secs(24 * 3600));
-    let repaired = look(&primary, &args.database, true).await?;
+    let primary = session.for_endpoint(primary.peer.clone(), std::time::Duration::from_secs(24 * 3600));
+    let repaired = call_janitor(&primary, &args.database, true).await?;
     show(globals.output, &repaired)
 }
 
-async fn look(session: &Session, database: &str, repair: bool) -> Result<JanitorReply, Failure> {
+async fn call_janitor(session: &Session, database: &str, repair: bool) -> Result<JanitorReply, Failure> {
     let request = JanitorRequest {
         database: database.to_owned(),
         repair,
     };
     let intent = if repair { Intent::Write } else { Intent::Read };
-    ask(session, intent, async |mut client| {
+    call_rollout(session, intent, async |mut client| {
         client.janitor(request.clone()).await
     })
     .await
@@ -73,7 +73,7 @@ fn show(format: Format, reply: &JanitorReply) -> Result<(), Failure> {
         return output::line(format!("no leftovers found (checked on {})", reply.node));
     }
     let rows = reply.leftovers.iter().map(|leftover| {
-        let what = if leftover.outcome.is_empty() {
+        let action = if leftover.outcome.is_empty() {
             &leftover.repair
         } else {
             &leftover.outcome
@@ -82,10 +82,10 @@ fn show(format: Format, reply: &JanitorReply) -> Result<(), Failure> {
             leftover.kind.clone(),
             leftover.object.clone(),
             leftover.detail.clone(),
-            if what.is_empty() {
+            if action.is_empty() {
                 "review manually".to_owned()
             } else {
-                what.clone()
+                action.clone()
             },
         ]
     });

@@ -3,12 +3,12 @@
 use super::files::{self, Source};
 use super::planning::with_stack;
 use crate::failure::Failure;
-use crate::output::{self, plain};
+use crate::output::{self, escape_control};
 use clap::ValueEnum;
 use ddl::catalog::Catalog;
-use ddl::lint::{JudgedFile, Options};
+use ddl::lint::{AnalyzedFile, Options};
 use ddl::report;
-use ddl::verdict::Severity;
+use ddl::analysis::Severity;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -54,7 +54,7 @@ pub struct Args {
     transaction: bool,
     /// Output format (default: text, or json with -o json)
     #[arg(long, value_enum, value_name = "FORMAT")]
-    format: Option<Form>,
+    format: Option<LintFormat>,
     /// Lowest severity that causes exit code 1
     #[arg(long, value_enum, default_value = "danger", value_name = "SEVERITY")]
     threshold: Threshold,
@@ -70,7 +70,7 @@ pub struct Args {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Form {
+enum LintFormat {
     Text,
     Json,
     Sarif,
@@ -106,37 +106,37 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
     for Source { path, text } in found.sources {
         match text {
             Ok(text) => texts.push((path, text)),
-            Err(why) => unread.push(JudgedFile::unread(&path, why.line, &why.why)),
+            Err(why) => unread.push(AnalyzedFile::unreadable(&path, why.line, &why.reason)),
         }
     }
     options.history = true;
-    options.alone = found.alone;
+    options.alone = found.non_transactional;
     if let Some(since) = &args.since {
-        options.deployed = deployed(since, &texts)?;
+        options.deployed = count_deployed(since, &texts)?;
         unread.clear();
     }
-    let mut judged = judge(texts.clone(), catalog, options)?;
+    let mut analyzed = analyze(texts.clone(), catalog, options)?;
     if args.fix {
-        fix(&texts, &judged)?;
+        fix(&texts, &analyzed)?;
     }
-    judged.extend(unread);
-    judged.extend(found.left_out.iter().map(|path| JudgedFile::left_out(path)));
-    let unreadable = judged
+    analyzed.extend(unread);
+    analyzed.extend(found.skipped.iter().map(|path| AnalyzedFile::skipped(path)));
+    let unreadable = analyzed
         .iter()
         .flat_map(|file| &file.statements)
-        .any(|statement| report::unread(statement).is_some());
-    let form = args.format.unwrap_or(match format {
-        output::Format::Json => Form::Json,
-        output::Format::Table => Form::Text,
+        .any(|statement| report::parse_failure(statement).is_some());
+    let lint_format = args.format.unwrap_or(match format {
+        output::Format::Json => LintFormat::Json,
+        output::Format::Table => LintFormat::Text,
     });
-    match form {
-        Form::Json => output::json(&report::json(&judged))?,
-        Form::Sarif => output::json(&report::sarif(&judged))?,
-        Form::Github => print(&report::github(&judged))?,
-        Form::Text => print(&report::text(&judged))?,
+    match lint_format {
+        LintFormat::Json => output::json(&report::json(&analyzed))?,
+        LintFormat::Sarif => output::json(&report::sarif(&analyzed))?,
+        LintFormat::Github => print(&report::github(&analyzed))?,
+        LintFormat::Text => print(&report::text(&analyzed))?,
     }
     let threshold = args.threshold.severity();
-    let found = judged
+    let found = analyzed
         .iter()
         .flat_map(|file| &file.statements)
         .flat_map(|statement| &statement.verdict.findings)
@@ -149,13 +149,13 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
 }
 
 /// Returns the number of files before the one that `since` names, by full path or path suffix.
-fn deployed(since: &str, texts: &[(String, String)]) -> Result<usize, Failure> {
-    let is = |path: &str| {
+fn count_deployed(since: &str, texts: &[(String, String)]) -> Result<usize, Failure> {
+    let matches_since = |path: &str| {
         let before = path.strip_suffix(since.trim_end_matches('/'));
         before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
     };
     // With Diesel and Prisma, the directory carries the migration's name.
-    let named = |path: &str| is(path) || Path::new(path).parent().and_then(Path::to_str).is_some_and(is);
+    let named = |path: &str| matches_since(path) || Path::new(path).parent().and_then(Path::to_str).is_some_and(matches_since);
     texts.iter().position(|(path, _)| named(path)).ok_or_else(|| {
         Failure::usage(format!(
             "--since {since}: no input file has this name; specify one of the files being checked"
@@ -178,10 +178,10 @@ fn options(args: &Args) -> Result<Options, Failure> {
     let mut version_known = args.pg.is_some();
     let mut options = match path {
         Some(path) => {
-            let wrong = |why: String| Failure::usage(format!("{}: {why}", path.display()));
-            let text = files::source(&path).text.map_err(|why| wrong(why.why))?;
+            let invalid = |why: String| Failure::usage(format!("{}: {why}", path.display()));
+            let text = files::source(&path).text.map_err(|why| invalid(why.reason))?;
             version_known |= Options::sets_version(&text);
-            Options::parse(&text).map_err(wrong)?
+            Options::parse(&text).map_err(invalid)?
         }
         None => Options::default(),
     };
@@ -197,37 +197,37 @@ fn options(args: &Args) -> Result<Options, Failure> {
 
 /// Loads the `--schema` file. Other input is rejected, because the linter would treat it as a complete schema.
 fn schema(path: &Path) -> Result<Catalog, Failure> {
-    let path_shown = path.display();
+    let path_display = path.display();
     let dump = files::source(path)
         .text
-        .map_err(|why| Failure::usage(format!("--schema {path_shown}: {why}")))?;
-    let (catalog, doubt) = with_stack(move || ddl::lint::given_schema(&dump))?.map_err(|why| {
+        .map_err(|why| Failure::usage(format!("--schema {path_display}: {why}")))?;
+    let (catalog, incomplete) = with_stack(move || ddl::lint::load_schema_file(&dump))?.map_err(|why| {
         Failure::usage(format!(
-            "--schema {path_shown}:{}: {}; expected the output of `pg_dump --schema-only`",
+            "--schema {path_display}:{}: {}; expected the output of `pg_dump --schema-only`",
             why.line, why.message
         ))
     })?;
-    if let Some(doubt) = doubt {
+    if let Some(incomplete) = incomplete {
         eprintln!(
-            "pgctl: --schema {path_shown}:{}: {}; objects that are not in the file are treated as unknown, not as missing",
-            doubt.line,
-            plain(&doubt.message)
+            "pgctl: --schema {path_display}:{}: {}; objects that are not in the file are treated as unknown, not as missing",
+            incomplete.line,
+            escape_control(&incomplete.message)
         );
     }
     Ok(catalog)
 }
 
-fn judge(
+fn analyze(
     texts: Vec<(String, String)>,
     catalog: Catalog,
     options: Options,
-) -> Result<Vec<JudgedFile>, Failure> {
+) -> Result<Vec<AnalyzedFile>, Failure> {
     with_stack(move || ddl::lint::lint(&texts, catalog, &options))
 }
 
-fn fix(texts: &[(String, String)], judged: &[JudgedFile]) -> Result<(), Failure> {
-    for ((path, text), file) in texts.iter().zip(judged) {
-        let (new, count) = ddl::lint::fixed(text, file);
+fn fix(texts: &[(String, String)], analyzed: &[AnalyzedFile]) -> Result<(), Failure> {
+    for ((path, text), file) in texts.iter().zip(analyzed) {
+        let (new, count) = ddl::lint::apply_fixes(text, file);
         if count == 0 || path == "-" {
             continue;
         }

@@ -5,7 +5,7 @@ mod apply;
 mod contract;
 mod expand;
 mod files;
-mod forecast;
+mod estimate;
 mod janitor;
 mod lint;
 mod plan;
@@ -52,7 +52,7 @@ enum Verb {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<ExitCode, Failure> {
-    let done = match &args.verb {
+    let result = match &args.verb {
         Verb::Lint(args) => return lint::run(globals.output, args),
         Verb::Plan(args) => plan::run(globals, args).await,
         Verb::Apply(args) => apply::run(globals, args).await,
@@ -60,11 +60,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<ExitCode, Failure> {
         Verb::Contract(args) => contract::run(globals, args).await,
         Verb::Versions(args) => versions::run(globals, args).await,
         Verb::Status(_) => rollout::status(globals).await,
-        Verb::Pause(_) => rollout::direct(globals, "pause", false).await,
-        Verb::Resume(_) => rollout::direct(globals, "resume", false).await,
+        Verb::Pause(_) => rollout::send_command(globals, "pause", false).await,
+        Verb::Resume(_) => rollout::send_command(globals, "resume", false).await,
         Verb::Abort(args) => rollout::abort(globals, args).await,
         Verb::History(_) => rollout::history(globals).await,
         Verb::Janitor(args) => janitor::run(globals, args).await,
     };
-    done.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }

@@ -1,8 +1,8 @@
 //! `pgctl ddl plan`: shows what a rollout would do on the cluster's current schema.
 
-use super::agents::{self, ask};
-use super::forecast::{self, Forecast};
-use super::planning::{self, Planned, Scripts};
+use super::agents::{self, call_rollout};
+use super::estimate::{self, StepEstimate};
+use super::planning::{self, PlannedRollout, Scripts};
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
@@ -36,36 +36,36 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     } else {
         let request = TraceRequest {
             database: args.scripts.database.clone(),
-            steps: planning::sent(&planned.steps),
+            steps: planning::steps_to_proto(&planned.steps),
         };
-        let session = agents::patient(globals)?;
+        let session = agents::session_without_timeout(globals)?;
         Some(
-            ask(&session, Intent::Read, async |mut client| {
+            call_rollout(&session, Intent::Read, async |mut client| {
                 client.trace(request.clone()).await
             })
             .await?,
         )
     };
-    let shown = shown(&planned, trace.as_ref(), &args.scripts.database);
+    let plan_view = plan_output(&planned, trace.as_ref(), &args.scripts.database);
     match globals.output {
-        Format::Json => output::json(&shown),
-        Format::Table => output::line(text(&shown)),
+        Format::Json => output::json(&plan_view),
+        Format::Table => output::line(text(&plan_view)),
     }
 }
 
 #[derive(Serialize)]
-struct Shown {
+struct PlanOutput {
     name: String,
     database: String,
     /// The node that supplied the schema. `traced_on` is the node that ran the trace, or empty if there was none.
     schema_of: String,
     traced_on: String,
     server_version: u32,
-    steps: Vec<ShownStep>,
+    steps: Vec<StepOutput>,
 }
 
 #[derive(Serialize)]
-struct ShownStep {
+struct StepOutput {
     path: String,
     line: usize,
     sql: Vec<String>,
@@ -86,23 +86,23 @@ struct ShownStep {
     rewritten: bool,
     /// Current activity in the cluster that would affect the step.
     warnings: Vec<String>,
-    findings: Vec<ShownFinding>,
-    forecast: Forecast,
+    findings: Vec<FindingOutput>,
+    forecast: StepEstimate,
 }
 
 #[derive(Serialize)]
-struct ShownFinding {
+struct FindingOutput {
     rule: &'static str,
-    severity: ddl::verdict::Severity,
+    severity: ddl::analysis::Severity,
     message: String,
 }
 
-fn shown(planned: &Planned, trace: Option<&TraceReply>, database: &str) -> Shown {
+fn plan_output(planned: &PlannedRollout, trace: Option<&TraceReply>, database: &str) -> PlanOutput {
     let steps = planned.steps.iter().enumerate().map(|(number, step)| {
         let traced = trace.and_then(|trace| trace.steps.get(number));
-        shown_step(step, traced, &planned.schema)
+        step_output(step, traced, &planned.schema)
     });
-    Shown {
+    PlanOutput {
         name: planned.name.clone(),
         database: database.to_owned(),
         schema_of: planned.schema.node.clone(),
@@ -112,19 +112,19 @@ fn shown(planned: &Planned, trace: Option<&TraceReply>, database: &str) -> Shown
     }
 }
 
-fn shown_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> ShownStep {
-    let forecast = forecast::of(step, traced, schema);
-    let claimed: std::collections::BTreeMap<String, String> = step
+fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepOutput {
+    let forecast = estimate::estimate_step(step, traced, schema);
+    let predicted: std::collections::BTreeMap<String, String> = step
         .locks
         .iter()
-        .map(|(name, mode)| (ddl::model::shown(name).to_owned(), mode.clone()))
+        .map(|(name, mode)| (ddl::model::display_name(name).to_owned(), mode.clone()))
         .collect();
-    let seen = traced.filter(|it| it.not_traced.is_empty() && it.error.is_empty());
+    let observed = traced.filter(|it| it.not_traced.is_empty() && it.error.is_empty());
     let mut differences = Vec::new();
-    let (mut locks, mut rewrites, mut scans) = (claimed.clone(), step.rewrites.clone(), step.scans.clone());
-    if let Some(seen) = seen {
-        for lock in &seen.locks {
-            match claimed.get(&lock.relation) {
+    let (mut locks, mut rewrites, mut scans) = (predicted.clone(), step.rewrites.clone(), step.scans.clone());
+    if let Some(observed) = observed {
+        for lock in &observed.locks {
+            match predicted.get(&lock.relation) {
                 Some(mode) if *mode != lock.mode => {
                     differences.push(format!(
                         "{}: {} predicted from the SQL text, {} observed on the server",
@@ -135,23 +135,23 @@ fn shown_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> Sho
             }
             locks.insert(lock.relation.clone(), lock.mode.clone());
         }
-        for name in seen.rewrites.iter().filter(|name| !rewrites.contains(name)) {
+        for name in observed.rewrites.iter().filter(|name| !rewrites.contains(name)) {
             differences.push(format!(
                 "{name} is rewritten, which was not predicted from the SQL text"
             ));
         }
-        rewrites.clone_from(&seen.rewrites);
-        scans.clone_from(&seen.scans);
+        rewrites.clone_from(&observed.rewrites);
+        scans.clone_from(&observed.scans);
     }
-    ShownStep {
+    StepOutput {
         path: step.path.clone(),
         line: step.line,
         sql: step.sql.clone(),
         class: step.class.name(),
-        resumed: step.class.resumed(),
+        resumed: step.class.resume_description(),
         undo: step.undo.clone(),
         locks,
-        waits_without_limit: step.patient,
+        waits_without_limit: step.may_wait_for_locks,
         rewrites,
         scans,
         differences,
@@ -163,7 +163,7 @@ fn shown_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> Sho
         findings: step
             .findings
             .iter()
-            .map(|finding| ShownFinding {
+            .map(|finding| FindingOutput {
                 rule: finding.rule,
                 severity: finding.severity,
                 message: finding.message.clone(),
@@ -180,31 +180,31 @@ fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
             && step
                 .locks
                 .iter()
-                .any(|(name, _)| ddl::model::shown(name) == table.table)
+                .any(|(name, _)| ddl::model::display_name(name) == table.table)
     });
-    let said = vacuumed.map(|table| {
+    let messages = vacuumed.map(|table| {
         format!(
             "a vacuum to prevent wraparound is running on {} and does not yield its lock (H81): the step waits for it",
             table.table
         )
     });
-    said.collect()
+    messages.collect()
 }
 
-fn text(shown: &Shown) -> String {
+fn text(plan: &PlanOutput) -> String {
     let mut lines = vec![format!(
         "{} in {}, PostgreSQL {}, schema read from {}{}",
-        agent_core::units::counted(shown.steps.len(), "step"),
-        shown.database,
-        shown.server_version / 10_000,
-        shown.schema_of,
-        if shown.traced_on.is_empty() {
+        agent_core::units::counted(plan.steps.len(), "step"),
+        plan.database,
+        plan.server_version / 10_000,
+        plan.schema_of,
+        if plan.traced_on.is_empty() {
             ", not traced".to_owned()
         } else {
-            format!(", traced on {}", shown.traced_on)
+            format!(", traced on {}", plan.traced_on)
         }
     )];
-    for (number, step) in shown.steps.iter().enumerate() {
+    for (number, step) in plan.steps.iter().enumerate() {
         lines.push(String::new());
         let safer = if step.rewritten { ", in a safer form" } else { "" };
         lines.push(format!("{}. {}:{}{safer}", number + 1, step.path, step.line));
@@ -213,39 +213,39 @@ fn text(shown: &Shown) -> String {
                 .iter()
                 .map(|sql| format!("     {};", sql.replace('\n', "\n     "))),
         );
-        let mut say = |what: &str, text: String| {
+        let mut add_row = |what: &str, text: String| {
             if !text.is_empty() {
                 lines.push(format!("   {what:<9} {text}"));
             }
         };
-        say("error", step.error.clone());
+        add_row("error", step.error.clone());
         let locks: Vec<String> = step
             .locks
             .iter()
             .map(|(name, mode)| format!("{name} {mode}"))
             .collect();
-        say("locks", locks.join(", "));
+        add_row("locks", locks.join(", "));
         if step.waits_without_limit {
-            say(
+            add_row(
                 "",
                 "no lock timeout: waiting for these locks does not block reads or writes".to_owned(),
             );
         } else if !locks.is_empty() {
-            say(
+            add_row(
                 "",
                 "requested with a lock timeout of 0.1 to 0.8 s per attempt, when there are no blockers"
                     .to_owned(),
             );
         }
-        say("rewrites", step.rewrites.join(", "));
-        say("reads", step.scans.join(", "));
+        add_row("rewrites", step.rewrites.join(", "));
+        add_row("reads", step.scans.join(", "));
         let forecast = &step.forecast;
         if forecast.seconds > 0 || forecast.wal_bytes > 0 {
             let stops = match forecast.stops_others_seconds {
                 0 => String::new(),
                 seconds => format!("; other sessions are blocked for {seconds} s"),
             };
-            say(
+            add_row(
                 "forecast",
                 format!(
                     "about {} s for {} in {} rows, {} of WAL, standby lag {} s{stops} (rough estimate)",
@@ -257,22 +257,22 @@ fn text(shown: &Shown) -> String {
                 ),
             );
         }
-        say("standbys", forecast.standbys.clone());
-        say("resumed", step.resumed.to_owned());
+        add_row("standbys", forecast.standbys.clone());
+        add_row("resumed", step.resumed.to_owned());
         if forecast.irreversible {
-            say("undo", "none: this step cannot be undone".to_owned());
+            add_row("undo", "none: this step cannot be undone".to_owned());
         } else {
-            say("undo", step.undo.join("; "));
+            add_row("undo", step.undo.join("; "));
         }
-        say("untraced", step.not_traced.clone());
+        add_row("untraced", step.not_traced.clone());
         for difference in &step.differences {
-            say("differs", difference.clone());
+            add_row("differs", difference.clone());
         }
         for warning in &step.warnings {
-            say("warning", warning.clone());
+            add_row("warning", warning.clone());
         }
         for finding in &step.findings {
-            say(finding.rule, finding.message.clone());
+            add_row(finding.rule, finding.message.clone());
         }
     }
     lines.join("\n")

@@ -1,14 +1,14 @@
 //! Turns scripts and the cluster's schema into rollout steps, for `plan` and `apply`.
 
-use super::agents::{self, ask};
+use super::agents::{self, call_rollout};
 use super::files;
 use crate::cli::Globals;
 use crate::failure::Failure;
-use crate::output::plain;
+use crate::output::escape_control;
 use crate::session::Intent;
 use ddl::lint::Options;
 use ddl::plan::{Class, PlanOptions, Step};
-use ddl::verdict::{Finding, Severity};
+use ddl::analysis::{Finding, Severity};
 use proto::rollout as wire;
 use proto::rollout::{SchemaReply, SchemaRequest};
 use std::path::PathBuf;
@@ -33,20 +33,20 @@ pub struct Scripts {
 }
 
 /// The planned steps, with the schema that they were planned against.
-pub struct Planned {
+pub struct PlannedRollout {
     pub name: String,
     pub schema: SchemaReply,
     pub steps: Vec<Step>,
 }
 
 /// Reads the scripts, fetches the schema from an agent, and plans the steps.
-pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<Planned, Failure> {
+pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<PlannedRollout, Failure> {
     let texts = files::texts(&scripts.paths)?;
-    let session = agents::patient(globals)?;
+    let session = agents::session_without_timeout(globals)?;
     let request = SchemaRequest {
         database: scripts.database.clone(),
     };
-    let schema = ask(&session, Intent::Read, async |mut client| {
+    let schema = call_rollout(&session, Intent::Read, async |mut client| {
         client.schema(request.clone()).await
     })
     .await?;
@@ -66,24 +66,24 @@ pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<Planned, Failu
     let dump = schema.dump.clone();
     let work = move || ddl::plan::plan(&texts, &ddl::lint::schema(&dump), &options);
     let planned = with_stack(work)?;
-    let steps = planned.map_err(|refusals| {
-        for refusal in &refusals {
+    let steps = planned.map_err(|errors| {
+        for error in &errors {
             eprintln!(
                 "pgctl: {}:{}: {}",
-                plain(&refusal.path),
-                refusal.line,
-                plain(&refusal.reason)
+                escape_control(&error.path),
+                error.line,
+                escape_control(&error.reason)
             );
         }
         Failure::usage(format!(
             "{} statements cannot be part of a rollout",
-            refusals.len()
+            errors.len()
         ))
     })?;
     if steps.is_empty() {
         return Err(Failure::usage("the scripts contain no statements"));
     }
-    Ok(Planned { name, schema, steps })
+    Ok(PlannedRollout { name, schema, steps })
 }
 
 /// Runs `work` on a thread whose stack is large enough for the parser.
@@ -101,13 +101,13 @@ pub fn with_stack<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 }
 
 /// Prints the numbered steps on standard error.
-pub fn say(steps: &[Step]) {
+pub fn print_steps(steps: &[Step]) {
     for (number, step) in steps.iter().enumerate() {
         let safer = if step.rewritten { " (safer form)" } else { "" };
         eprintln!(
             "{:>3}. {}{safer}",
             number + 1,
-            plain(&step.sql.join("; ").replace('\n', " "))
+            escape_control(&step.sql.join("; ").replace('\n', " "))
         );
     }
 }
@@ -124,11 +124,11 @@ pub fn dangers(steps: &[Step]) -> impl Iterator<Item = (usize, &Finding)> {
 }
 
 /// Converts steps to their gRPC form.
-pub fn sent(steps: &[Step]) -> Vec<wire::Step> {
+pub fn steps_to_proto(steps: &[Step]) -> Vec<wire::Step> {
     let steps = steps.iter().map(|step| wire::Step {
         sql: step.sql.clone(),
         settings: step.settings.clone(),
-        class: Some(class(&step.class)),
+        class: Some(class_to_proto(&step.class)),
         locks: step
             .locks
             .iter()
@@ -137,7 +137,7 @@ pub fn sent(steps: &[Step]) -> Vec<wire::Step> {
                 mode: mode.clone(),
             })
             .collect(),
-        patient: step.patient,
+        patient: step.may_wait_for_locks,
         undo: step.undo.clone(),
         line: u32::try_from(step.line).unwrap_or(u32::MAX),
         parts_before: u32::try_from(step.parts_before).unwrap_or(u32::MAX),
@@ -145,14 +145,14 @@ pub fn sent(steps: &[Step]) -> Vec<wire::Step> {
     steps.collect()
 }
 
-fn class(class: &Class) -> wire::Class {
-    let kind = class.name().to_owned();
-    let plain = wire::Class {
+fn class_to_proto(step_class: &Class) -> wire::Class {
+    let kind = step_class.name().to_owned();
+    let base = wire::Class {
         kind,
         ..wire::Class::default()
     };
-    match class.clone() {
-        Class::Transaction | Class::Outside => plain,
+    match step_class.clone() {
+        Class::Transaction | Class::NonTransactional => base,
         Class::CreateIndex {
             table,
             index,
@@ -165,27 +165,27 @@ fn class(class: &Class) -> wire::Class {
             unique,
             definition,
             if_exists,
-            ..plain
+            ..base
         },
         Class::DropIndex { index, if_exists } => wire::Class {
             object: index,
             if_exists,
-            ..plain
+            ..base
         },
         Class::Reindex { relation } => wire::Class {
             object: relation,
-            ..plain
+            ..base
         },
         Class::Detach { parent, child } => wire::Class {
             table: parent,
             object: child,
-            ..plain
+            ..base
         },
         Class::Backfill { table, set, filter } => wire::Class {
             table,
             definition: set,
             filter,
-            ..plain
+            ..base
         },
     }
 }

@@ -1,11 +1,11 @@
 //! `pgctl ddl status`, `pause`, `resume`, `abort` and `history`.
 
-use super::agents::{self, ask};
+use super::agents::{self, call_rollout};
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::session::{Intent, Session};
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use proto::rollout::{DirectRequest, HistoryRequest, Limits, RolloutState, Status, StepState};
 use std::time::{Duration, Instant};
 
@@ -55,16 +55,16 @@ pub async fn status(globals: &Globals) -> Result<(), Failure> {
     show(globals.output, &status)
 }
 
-pub async fn direct(globals: &Globals, order: &str, undo: bool) -> Result<(), Failure> {
+pub async fn send_command(globals: &Globals, command: &str, undo: bool) -> Result<(), Failure> {
     let request = DirectRequest {
         request: Session::request_id(),
-        order: order.to_owned(),
+        order: command.to_owned(),
         undo,
         ..Default::default()
     };
     let session = globals.session()?;
-    let order = async |mut client: agents::Client| client.direct(request.clone()).await;
-    let mut status = ask(&session, Intent::Write, order).await?;
+    let command = async |mut client: agents::Client| client.direct(request.clone()).await;
+    let mut status = call_rollout(&session, Intent::Write, command).await?;
     // The next rollout is rejected until this one has ended.
     let began = Instant::now();
     while status
@@ -87,25 +87,25 @@ pub async fn abort(globals: &Globals, args: &AbortArgs) -> Result<(), Failure> {
         "Abort the rollout? Completed steps remain applied."
     };
     confirm(question, args.yes)?;
-    direct(globals, "abort", args.undo).await
+    send_command(globals, "abort", args.undo).await
 }
 
 pub async fn history(globals: &Globals) -> Result<(), Failure> {
     let session = globals.session()?;
-    let asked = async |mut client: agents::Client| client.history(HistoryRequest {}).await;
-    let reply = ask(&session, Intent::Read, asked).await?;
+    let rpc = async |mut client: agents::Client| client.history(HistoryRequest {}).await;
+    let reply = call_rollout(&session, Intent::Read, rpc).await?;
     if globals.output == Format::Json {
         return output::json(&reply.rollouts);
     }
-    let rows = reply.rollouts.into_iter().map(|past| {
+    let rows = reply.rollouts.into_iter().map(|entry| {
         vec![
-            utc(past.since_unix_ms),
-            past.name,
-            past.database,
-            past.phase,
-            format!("{}/{}", past.steps_done, past.steps),
-            format!("{} ms", past.longest_stall_ms),
-            output::text_or_dash(&past.message),
+            utc(entry.since_unix_ms),
+            entry.name,
+            entry.database,
+            entry.phase,
+            format!("{}/{}", entry.steps_done, entry.steps),
+            format!("{} ms", entry.longest_stall_ms),
+            output::text_or_dash(&entry.message),
         ]
     });
     output::table(
@@ -115,21 +115,21 @@ pub async fn history(globals: &Globals) -> Result<(), Failure> {
 }
 
 /// Looks up a finished rollout in the history. Returns `None` if it is not there.
-pub async fn ended(session: &Session, id: &str) -> Option<Status> {
-    let asked = async |mut client: agents::Client| client.history(HistoryRequest {}).await;
-    let reply = ask(session, Intent::Read, asked).await.ok()?;
-    let past = reply.rollouts.into_iter().find(|past| past.id == id)?;
+pub async fn finished_status(session: &Session, id: &str) -> Option<Status> {
+    let rpc = async |mut client: agents::Client| client.history(HistoryRequest {}).await;
+    let reply = call_rollout(session, Intent::Read, rpc).await.ok()?;
+    let entry = reply.rollouts.into_iter().find(|entry| entry.id == id)?;
     Some(Status {
         rollout: Some(RolloutState {
-            id: past.id,
-            name: past.name,
-            database: past.database,
-            phase: past.phase,
-            message: past.message,
-            since_unix_ms: past.since_unix_ms,
-            longest_stall_ms: past.longest_stall_ms,
-            fingerprint: past.fingerprint,
-            steps: vec![StepState::default(); past.steps as usize],
+            id: entry.id,
+            name: entry.name,
+            database: entry.database,
+            phase: entry.phase,
+            message: entry.message,
+            since_unix_ms: entry.since_unix_ms,
+            longest_stall_ms: entry.longest_stall_ms,
+            fingerprint: entry.fingerprint,
+            steps: vec![StepState::default(); entry.steps as usize],
             ..RolloutState::default()
         }),
         ..Status::default()
@@ -161,11 +161,11 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
         rollout.id
     ))?;
     if let Some(limits) = rollout.limits.as_ref().filter(|it| it.cancel_blockers_s > 0) {
-        output::line(cancelling(limits))?;
+        output::line(describe_cancel_policy(limits))?;
     }
     let rows = rollout.steps.iter().enumerate().map(|(number, step)| {
         let done = step.state == "done";
-        let of = |value: u64, unit: &str| {
+        let if_done = |value: u64, unit: &str| {
             if done {
                 format!("{value} {unit}")
             } else {
@@ -176,9 +176,9 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
             (number + 1).to_string(),
             step.state.clone(),
             step.class.clone(),
-            if done { span(step.took_ms) } else { "-".to_owned() },
-            of(u64::from(step.tries), "tries"),
-            of(step.stall_ms, "ms"),
+            if done { format_duration(step.took_ms) } else { "-".to_owned() },
+            if_done(u64::from(step.tries), "tries"),
+            if_done(step.stall_ms, "ms"),
             if step.rows > 0 {
                 step.rows.to_string()
             } else {
@@ -201,7 +201,7 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
     ];
     output::table(&headings, rows)?;
     if status.live.is_some() {
-        output::line(line(status))?;
+        output::line(progress_line(status))?;
     }
     if !rollout.fingerprint.is_empty() {
         output::line(format!("schema {}", rollout.fingerprint))?;
@@ -210,7 +210,7 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
 }
 
 /// Describes which blocking sessions the rollout cancels.
-fn cancelling(limits: &Limits) -> String {
+fn describe_cancel_policy(limits: &Limits) -> String {
     let roles = limits.cancel_roles.iter().map(|name| format!("role {name}"));
     let applications = limits
         .cancel_applications
@@ -228,7 +228,7 @@ fn cancelling(limits: &Limits) -> String {
 }
 
 /// Summarizes the rollout's progress in one line.
-pub fn line(status: &Status) -> String {
+pub fn progress_line(status: &Status) -> String {
     let Some(rollout) = &status.rollout else {
         return "no rollout".to_owned();
     };
@@ -260,19 +260,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_cancelled_is_told_by_name() {
+    fn cancel_policy_lists_roles_and_applications() {
         let mut limits = Limits {
             cancel_blockers_s: 60,
             ..Limits::default()
         };
         assert_eq!(
-            cancelling(&limits),
+            describe_cancel_policy(&limits),
             "cancels sessions that block the rollout for 60 s"
         );
         limits.cancel_roles = vec!["reporting".to_owned()];
         limits.cancel_applications = vec!["metabase".to_owned()];
         assert_eq!(
-            cancelling(&limits),
+            describe_cancel_policy(&limits),
             "cancels sessions that block the rollout for 60 s, limited to role reporting, application metabase"
         );
     }

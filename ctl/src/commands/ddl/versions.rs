@@ -1,6 +1,6 @@
 //! `pgctl ddl versions`: lists the schema versions and when each was last written to.
 
-use super::agents::{self, ask};
+use super::agents::{self, call_rollout};
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -25,8 +25,8 @@ pub struct Args {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let session = agents::patient(globals)?;
-    let (_, versions) = look(&session, &args.database, &[]).await?;
+    let session = agents::session_without_timeout(globals)?;
+    let (_, versions) = fetch_versions(&session, &args.database, &[]).await?;
     if globals.output == Format::Json {
         return output::json(&versions);
     }
@@ -34,15 +34,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         return output::line("the database has no schema versions");
     }
     let rows = versions.iter().map(|version| {
-        let tables: Vec<String> = version.expansion.tables.iter().map(changed).collect();
+        let tables: Vec<String> = version.expansion.tables.iter().map(describe_changes).collect();
         vec![
             version.version.clone(),
             version.state.name().to_owned(),
-            second(Some(version.begun_unix)),
-            second(version.old_written_unix),
-            second(version.new_written_unix),
+            format_unix_time(Some(version.begun_unix)),
+            format_unix_time(version.old_written_unix),
+            format_unix_time(version.new_written_unix),
             tables.join("; "),
-            next(version.state).to_owned(),
+            next_action(version.state).to_owned(),
         ]
     });
     let headings = [
@@ -58,7 +58,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 }
 
 /// Summarizes how a table's new version differs from the old one.
-fn changed(table: &ddl::expand::Table) -> String {
+fn describe_changes(table: &ddl::expand::Table) -> String {
     let mut parts = Vec::new();
     if table.name != table.new_name {
         parts.push(format!("renamed to {}", table.new_name));
@@ -80,7 +80,7 @@ fn changed(table: &ddl::expand::Table) -> String {
     format!("{}: {}", table.name, parts.join(", "))
 }
 
-fn next(state: State) -> &'static str {
+fn next_action(state: State) -> &'static str {
     match state {
         State::Expanding => "wait for the rollout, or: contract --back",
         State::Open => "contract, or: contract --back",
@@ -89,13 +89,13 @@ fn next(state: State) -> &'static str {
     }
 }
 
-fn second(unix: Option<i64>) -> String {
-    unix.and_then(|second| u64::try_from(second).ok())
-        .map_or_else(|| "-".to_owned(), |second| utc(second.saturating_mul(1000)))
+fn format_unix_time(unix: Option<i64>) -> String {
+    unix.and_then(|seconds| u64::try_from(seconds).ok())
+        .map_or_else(|| "-".to_owned(), |seconds| utc(seconds.saturating_mul(1000)))
 }
 
 /// Fetches the facts about `tables` and the schema versions from an agent.
-pub async fn look(
+pub async fn fetch_versions(
     session: &Session,
     database: &str,
     tables: &[String],
@@ -104,18 +104,18 @@ pub async fn look(
         database: database.to_owned(),
         tables: tables.to_vec(),
     };
-    let reply: VersionsReply = ask(session, Intent::Read, async |mut client| {
+    let reply: VersionsReply = call_rollout(session, Intent::Read, async |mut client| {
         client.versions(request.clone()).await
     })
     .await?;
-    let unread = |error: serde_json::Error| {
+    let parse_error = |error: serde_json::Error| {
         Failure::local(format!(
             "could not parse the schema versions reported by node \"{}\": {error}; use a pgctl of the same version as the agents",
             reply.node
         ))
     };
-    let facts = serde_json::from_str(&reply.facts).map_err(unread)?;
-    let versions = serde_json::from_str(&reply.versions).map_err(unread)?;
+    let facts = serde_json::from_str(&reply.facts).map_err(parse_error)?;
+    let versions = serde_json::from_str(&reply.versions).map_err(parse_error)?;
     Ok((facts, versions))
 }
 
@@ -125,5 +125,5 @@ pub async fn primary(session: &Session) -> Result<Session, Failure> {
     let primary = cluster.members.iter().find(|member| member.holder);
     let primary = primary
         .ok_or_else(|| Failure::refused("no-primary", "the cluster has no primary; see `pgctl explain`"))?;
-    Ok(session.only_with(primary.peer.clone(), std::time::Duration::from_secs(60)))
+    Ok(session.for_endpoint(primary.peer.clone(), std::time::Duration::from_secs(60)))
 }

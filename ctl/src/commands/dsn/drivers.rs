@@ -1,7 +1,7 @@
 //! Formats connection strings for drivers that do not use libpq.
 
 use super::{
-    CONNECT_TIMEOUT, Role, Wanted, absolute, attributes, escaped, escaped_host, in_uri, uri, uri_with,
+    CONNECT_TIMEOUT, Role, DsnOptions, absolute, target_session_attrs, escaped, escaped_host, tls_uri_options, uri, uri_with,
 };
 use clap::ValueEnum;
 
@@ -22,10 +22,10 @@ pub(super) enum Driver {
     Dotnet,
 }
 
-pub(super) fn string(driver: Driver, hosts: &[(String, String)], args: &Wanted) -> String {
+pub(super) fn connection_string(driver: Driver, hosts: &[(String, String)], args: &DsnOptions) -> String {
     // pgx, Postgres.js and asyncpg send unknown options to the server, which rejects the connection.
     let timeout = format!("connect_timeout={CONNECT_TIMEOUT}");
-    let target = format!("target_session_attrs={}", attributes(args.role));
+    let target = format!("target_session_attrs={}", target_session_attrs(args.role));
     match driver {
         Driver::Python => uri(hosts, args),
         Driver::Asyncpg => uri_with(hosts, args, &target),
@@ -59,7 +59,7 @@ pub(super) fn warnings(driver: Driver, role: Role) -> Vec<&'static str> {
     warnings
 }
 
-fn jdbc(hosts: &[(String, String)], args: &Wanted) -> String {
+fn jdbc(hosts: &[(String, String)], args: &DsnOptions) -> String {
     let hosts: Vec<String> = hosts
         .iter()
         .map(|(host, port)| format!("{}:{}", escaped_host(host), escaped(port)))
@@ -84,11 +84,11 @@ fn jdbc(hosts: &[(String, String)], args: &Wanted) -> String {
         "jdbc:postgresql://{}/{}?{}",
         hosts.join(","),
         args.dbname.as_deref().map(escaped).unwrap_or_default(),
-        parameters.collect::<Vec<_>>().join("&") + &in_uri(args.tls.as_deref())
+        parameters.collect::<Vec<_>>().join("&") + &tls_uri_options(args.tls.as_deref())
     )
 }
 
-fn dotnet(hosts: &[(String, String)], args: &Wanted) -> String {
+fn dotnet(hosts: &[(String, String)], args: &DsnOptions) -> String {
     let hosts: Vec<String> = hosts
         .iter()
         .map(|(host, port)| format!("{host}:{port}"))
@@ -98,7 +98,7 @@ fn dotnet(hosts: &[(String, String)], args: &Wanted) -> String {
     words.extend(args.user.clone().map(|name| ("Username", name)));
     // Npgsql rejects this option with a single host. Without it, "read-only" would connect to the primary.
     if hosts.len() > 1 || args.role == Role::ReadOnly {
-        words.push(("Target Session Attributes", attributes(args.role).to_owned()));
+        words.push(("Target Session Attributes", target_session_attrs(args.role).to_owned()));
     }
     if args.role == Role::Balanced {
         words.push(("Load Balance Hosts", "true".to_owned()));
@@ -116,8 +116,8 @@ fn dotnet(hosts: &[(String, String)], args: &Wanted) -> String {
 
 /// Quotes a value for ADO.NET if it contains special characters.
 fn in_quotes(value: String) -> String {
-    let odd = |c: char| matches!(c, ';' | '=' | '\'' | '"') || c.is_whitespace() || c.is_control();
-    match value.contains(odd) {
+    let is_special = |c: char| matches!(c, ';' | '=' | '\'' | '"') || c.is_whitespace() || c.is_control();
+    match value.contains(is_special) {
         true => format!("\"{}\"", value.replace('"', "\"\"")),
         false => value,
     }

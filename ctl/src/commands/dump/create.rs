@@ -1,11 +1,11 @@
 //! `pgctl dump create`: starts logical dumps on a node and reports their progress.
 
 use crate::cli::Globals;
-use crate::commands::backup::create::id;
-use crate::commands::through::Through;
+use crate::commands::backup::create::new_backup_id;
+use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, text_or_dash};
-use crate::wall_time::to_come;
+use crate::wall_time::parse_future_time;
 use proto::archive::{CreateDumpRequest, DumpEntry};
 use std::io::IsTerminal;
 
@@ -26,25 +26,25 @@ pub struct Args {
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
     jobs: u32,
     #[command(flatten)]
-    through: Through,
+    through: NodeSelection,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let mut chosen = args.through.connect(globals).await?;
+    let mut agent = args.through.connect(globals).await?;
     let request = CreateDumpRequest {
-        id: id(),
+        id: new_backup_id(),
         databases: args.database.clone(),
         globals: args.globals,
-        keep_until_unix_ms: to_come("--keep-until", args.keep_until.as_deref())?,
+        keep_until_unix_ms: parse_future_time("--keep-until", args.keep_until.as_deref())?,
         jobs: args.jobs,
     };
-    let asked = chosen.client.create_dump(request).await;
-    let mut stream = asked.map_err(|status| chosen.failed(&status))?.into_inner();
+    let response = agent.client.create_dump(request).await;
+    let mut stream = response.map_err(|status| agent.failed(&status))?.into_inner();
     eprintln!(
         "dumping from node \"{}\" ({})",
-        chosen.member.name, chosen.member.role
+        agent.member.name, agent.member.role
     );
-    while let Some(progress) = stream.message().await.map_err(|status| chosen.failed(&status))? {
+    while let Some(progress) = stream.message().await.map_err(|status| agent.failed(&status))? {
         if !progress.ended {
             if std::io::stderr().is_terminal() {
                 eprint!("\r\x1b[K{} {}", progress.database, bytes(progress.bytes));
@@ -60,7 +60,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
         return Ok(());
     }
-    Err(chosen.fell_silent())
+    Err(agent.stream_closed())
 }
 
 fn print(format: Format, dumps: &[DumpEntry]) -> Result<(), Failure> {

@@ -2,13 +2,13 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
-use crate::repositories::{Which, refused};
-use crate::wall_time::{span, utc};
+use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::wall_time::{format_duration, utc};
 use repository::{Dump, DumpFormat, dumps};
 
-pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
-    let opened = which.open().await?;
-    let found = dumps(&opened.repository, &opened.line).await.map_err(refused)?;
+pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(), Failure> {
+    let opened = repository_args.open().await?;
+    let found = dumps(&opened.repository, &opened.incarnation_key).await.map_err(repository_failure)?;
     if format == Format::Json {
         return output::json(&found);
     }
@@ -35,7 +35,7 @@ fn row(dump: &Dump) -> Vec<String> {
         database,
         format.to_owned(),
         utc(ms(dump.ended_ms)),
-        span(ms(dump.ended_ms - dump.begun_ms)),
+        format_duration(ms(dump.ended_ms - dump.begun_ms)),
         dump.node.clone(),
         bytes(dump.bytes),
         bytes(dump.stored_bytes),

@@ -3,10 +3,10 @@
 use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
-use crate::repositories::{Which, refused};
+use crate::repositories::{RepositoryArgs, repository_failure};
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, Toc};
 use clap::ArgGroup;
-use repository::{Dump, DumpFormat, Repository, dumps, read_dump, read_folder};
+use repository::{Dump, DumpFormat, Repository, dumps, read_dump, extract_directory_dump};
 use serde::Serialize;
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
@@ -45,7 +45,7 @@ pub struct Args {
     #[arg(long, value_name = "DIR", requires = "dbname", default_value = "/var/tmp")]
     work_dir: PathBuf,
     #[command(flatten)]
-    which: Which,
+    which: RepositoryArgs,
 }
 
 /// The JSON output of the command.
@@ -63,7 +63,7 @@ struct Restored<'a> {
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let opened = args.which.open().await?;
-    let found = dumps(&opened.repository, &opened.line).await.map_err(refused)?;
+    let found = dumps(&opened.repository, &opened.incarnation_key).await.map_err(repository_failure)?;
     let dump = found.into_iter().find(|dump| dump.id == args.id).ok_or_else(|| {
         Failure::refused(
             "no-such-dump",
@@ -73,7 +73,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             ),
         )
     })?;
-    let several = dump.format == DumpFormat::Directory;
+    let is_directory_format = dump.format == DumpFormat::Directory;
     let is_partial = !args.table.is_empty() || !args.schema.is_empty();
     if is_partial && dump.database.is_empty() {
         return Err(Failure::usage(
@@ -89,21 +89,21 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     match (&args.file, &args.dbname) {
         (Some(file), _) => {
             write(&opened.repository, &dump, file).await?;
-            written(format, &dump, file)
+            report_written(format, &dump, file)
         }
-        (None, Some(dbname)) if !dump.database.is_empty() && (args.jobs > 1 || several || is_partial) => {
+        (None, Some(dbname)) if !dump.database.is_empty() && (args.jobs > 1 || is_directory_format || is_partial) => {
             let report = load_unpacked(format, &opened.repository, &dump, dbname, args).await?;
-            loaded(format, &dump, report)
+            report_loaded(format, &dump, report)
         }
         (None, Some(dbname)) => {
             load(format, &opened.repository, &dump, dbname, args).await?;
-            loaded(format, &dump, Report::default())
+            report_loaded(format, &dump, Report::default())
         }
         (None, None) => Err(Failure::usage("either --file or --dbname is required")),
     }
 }
 
-fn in_json(dump: &Dump, file: Option<&Path>, report: Report) -> Result<(), Failure> {
+fn print_json(dump: &Dump, file: Option<&Path>, report: Report) -> Result<(), Failure> {
     output::json(&Restored {
         dump: &dump.id,
         database: &dump.database,
@@ -113,9 +113,9 @@ fn in_json(dump: &Dump, file: Option<&Path>, report: Report) -> Result<(), Failu
     })
 }
 
-fn loaded(format: Format, dump: &Dump, report: Report) -> Result<(), Failure> {
+fn report_loaded(format: Format, dump: &Dump, report: Report) -> Result<(), Failure> {
     match format {
-        Format::Json => in_json(dump, None, report),
+        Format::Json => print_json(dump, None, report),
         Format::Table if !report.row_counts.is_empty() => {
             report.print_counts()?;
             output::line(format!("loaded the tables from dump {}", dump.id))
@@ -128,11 +128,11 @@ fn loaded(format: Format, dump: &Dump, report: Report) -> Result<(), Failure> {
     }
 }
 
-fn written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failure> {
+fn report_written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failure> {
     if format == Format::Json {
-        return in_json(dump, Some(path), Report::default());
+        return print_json(dump, Some(path), Report::default());
     }
-    let next = if dump.database.is_empty() {
+    let hint = if dump.database.is_empty() {
         "load it with: psql -X -f"
     } else if dump.format == DumpFormat::Directory {
         "before running `pg_restore -j 4 -d DATABASE DIR`, extract it with: tar -C DIR -xf"
@@ -140,7 +140,7 @@ fn written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failure> {
         "load it with: pg_restore -d DATABASE"
     };
     output::line(format!(
-        "wrote {}; {next} {}",
+        "wrote {}; {hint} {}",
         output::bytes(dump.bytes),
         path.display()
     ))
@@ -149,30 +149,30 @@ fn written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failure> {
 /// Writes the dump durably to a new file.
 async fn write(repository: &Repository, dump: &Dump, path: &Path) -> Result<(), Failure> {
     let mut file = NewFile::create(path, 0o600)?;
-    read_dump(repository, dump, |piece| file.write(piece))
+    read_dump(repository, dump, |chunk| file.write(chunk))
         .await
-        .map_err(refused)?;
+        .map_err(repository_failure)?;
     file.finish()
 }
 
 /// A private temporary directory, which is removed on drop.
-struct Work(PathBuf);
+struct WorkDir(PathBuf);
 
-impl Work {
-    fn below(folder: &Path, id: &str) -> Result<Work, Failure> {
-        let path = folder.join(format!("pgctl-{id}-{}", std::process::id()));
-        let made = std::fs::DirBuilder::new().mode(0o700).create(&path);
-        made.map_err(|error| {
+impl WorkDir {
+    fn create_in(dir: &Path, id: &str) -> Result<WorkDir, Failure> {
+        let path = dir.join(format!("pgctl-{id}-{}", std::process::id()));
+        let created = std::fs::DirBuilder::new().mode(0o700).create(&path);
+        created.map_err(|error| {
             Failure::local(format!(
                 "could not create directory \"{}\": {error}; choose another --work-dir",
                 path.display()
             ))
         })?;
-        Ok(Work(path))
+        Ok(WorkDir(path))
     }
 }
 
-impl Drop for Work {
+impl Drop for WorkDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             eprintln!(
@@ -191,10 +191,10 @@ async fn load_unpacked(
     dbname: &str,
     args: &Args,
 ) -> Result<Report, Failure> {
-    let work = Work::below(&args.work_dir, &dump.id)?;
+    let work = WorkDir::create_in(&args.work_dir, &dump.id)?;
     let mut source = work.0.clone();
     if dump.format == DumpFormat::Directory {
-        read_folder(repository, dump, &source).await.map_err(refused)?;
+        extract_directory_dump(repository, dump, &source).await.map_err(repository_failure)?;
     } else {
         source.push("dump");
         write(repository, dump, &source).await?;
@@ -227,9 +227,9 @@ async fn load_unpacked(
         command.arg(archive.use_list(&selection.entries().collect::<Vec<_>>())?);
     }
     command.envs(target.default_role);
-    keep_apart(format, &mut command);
-    let ended = command.arg(format!("--jobs={}", args.jobs)).arg(&source).status();
-    succeeded(&command, dump, ended).map(|()| report)
+    redirect_stdout_for_json(format, &mut command);
+    let exit_status = command.arg(format!("--jobs={}", args.jobs)).arg(&source).status();
+    check_exit_status(&command, dump, exit_status).map(|()| report)
 }
 
 /// The entries that `--table` and `--schema` name. Every name must match.
@@ -271,7 +271,7 @@ fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
 }
 
 /// With `-o json`, sends the program's output to standard error, so that standard output stays valid JSON.
-fn keep_apart(format: Format, command: &mut Command) {
+fn redirect_stdout_for_json(format: Format, command: &mut Command) {
     if format == Format::Json {
         command.stdout(std::io::stderr());
     }
@@ -279,7 +279,7 @@ fn keep_apart(format: Format, command: &mut Command) {
 
 fn program(args: &Args, name: &str) -> PathBuf {
     match &args.bin_dir {
-        Some(folder) => folder.join(name),
+        Some(dir) => dir.join(name),
         None => PathBuf::from(name),
     }
 }
@@ -298,9 +298,9 @@ fn pg_restore(dbname: &str, args: &Args) -> Command {
     command
 }
 
-fn succeeded(command: &Command, dump: &Dump, ended: std::io::Result<ExitStatus>) -> Result<(), Failure> {
+fn check_exit_status(command: &Command, dump: &Dump, exit_status: std::io::Result<ExitStatus>) -> Result<(), Failure> {
     let program = command.get_program().to_string_lossy();
-    match ended {
+    match exit_status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::local(format!(
             "{program} failed ({status}): see its output above; version {} or later is required (--bin-dir)",
@@ -332,17 +332,17 @@ async fn load(
             .postgres()?
             .default_role(&program(args, "psql"), dbname),
     );
-    keep_apart(format, &mut command);
+    redirect_stdout_for_json(format, &mut command);
     let mut child = match command.stdin(Stdio::piped()).spawn() {
         Ok(child) => child,
-        Err(error) => return succeeded(&command, dump, Err(error)),
+        Err(error) => return check_exit_status(&command, dump, Err(error)),
     };
     let mut input = child
         .stdin
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe to the restore program"))?;
-    let passed = read_dump(repository, dump, |piece| input.write_all(piece)).await;
+    let streamed = read_dump(repository, dump, |chunk| input.write_all(chunk)).await;
     drop(input);
-    succeeded(&command, dump, child.wait())?;
-    passed.map_err(refused)
+    check_exit_status(&command, dump, child.wait())?;
+    streamed.map_err(repository_failure)
 }

@@ -84,22 +84,22 @@ const REASONS: [(&str, &str); 28] = [
 pub(super) fn read(text: &str) -> Result<Value, String> {
     let documents = YamlLoader::load_from_str(text).map_err(|error| format!("invalid YAML: {error}"))?;
     let document = documents.first().ok_or("file is empty")?;
-    match value(document) {
+    match to_json(document) {
         table @ Value::Object(_) => Ok(table),
         _ => Err("not a Patroni configuration".to_owned()),
     }
 }
 
-fn value(yaml: &Yaml) -> Value {
+fn to_json(yaml: &Yaml) -> Value {
     match yaml {
         Yaml::Integer(number) => json!(number),
-        Yaml::Boolean(truth) => json!(truth),
+        Yaml::Boolean(flag) => json!(flag),
         Yaml::Real(text) | Yaml::String(text) => json!(text),
-        Yaml::Array(values) => Value::Array(values.iter().map(value).collect()),
+        Yaml::Array(values) => Value::Array(values.iter().map(to_json).collect()),
         Yaml::Hash(table) => {
             let fields = table
                 .iter()
-                .filter_map(|(key, field)| Some((text_of(&value(key))?, value(field))));
+                .filter_map(|(key, field)| Some((text_of(&to_json(key))?, to_json(field))));
             let mut fields: Table = fields.collect();
             // A YAML merge key.
             let merged = match fields.remove("<<") {
@@ -120,16 +120,16 @@ pub(super) fn text_of(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
-        Value::Bool(truth) => Some(if *truth { "on" } else { "off" }.to_owned()),
+        Value::Bool(flag) => Some(if *flag { "on" } else { "off" }.to_owned()),
         Value::Null | Value::Array(_) | Value::Object(_) => None,
     }
 }
 
 /// Removes and returns the value at the dotted `path`.
 pub(super) fn take(document: &mut Value, path: &str) -> Option<Value> {
-    let (folder, name) = path.rsplit_once('.').unwrap_or(("", path));
+    let (parent_path, name) = path.rsplit_once('.').unwrap_or(("", path));
     let mut at = document;
-    for part in folder.split('.').filter(|part| !part.is_empty()) {
+    for part in parent_path.split('.').filter(|part| !part.is_empty()) {
         at = at.get_mut(part)?;
     }
     at.as_object_mut()?.remove(name).filter(|value| !value.is_null())
@@ -173,25 +173,25 @@ pub(super) fn quoted(text: &str) -> String {
 }
 
 /// Appends to `found` the path of each value that remains in the document, with the reason why it was not imported.
-pub(super) fn left(document: &Value, path: &str, found: &mut Vec<String>) {
+pub(super) fn list_remaining(document: &Value, path: &str, found: &mut Vec<String>) {
     let reason = REASONS.iter().find(|(prefix, _)| {
         let rest = path.strip_prefix(prefix);
         rest.is_some_and(|rest| rest.is_empty() || prefix.ends_with('_') || rest.starts_with('.'))
     });
     // Report a table as a whole, unless one of its entries has a more specific reason.
-    let inside = format!("{path}.");
-    let deeper = REASONS.iter().any(|(prefix, _)| prefix.starts_with(&inside));
+    let child_prefix = format!("{path}.");
+    let has_specific_reason = REASONS.iter().any(|(prefix, _)| prefix.starts_with(&child_prefix));
     match (document, reason) {
         (Value::Null, _) => {}
         (Value::Object(table), _) if table.is_empty() => {}
-        (Value::Object(table), reason) if reason.is_none() || deeper => {
+        (Value::Object(table), reason) if reason.is_none() || has_specific_reason => {
             for (name, value) in table {
                 let path = if path.is_empty() {
                     name.clone()
                 } else {
                     format!("{path}.{name}")
                 };
-                left(value, &path, found);
+                list_remaining(value, &path, found);
             }
         }
         (_, Some((_, reason))) => found.push(format!("{path}: {reason}")),

@@ -1,6 +1,6 @@
 //! Converts Patroni's configuration into node files and cluster settings that the agent accepts.
 
-use super::document::{is_true, left, quoted, take, take_lines, take_table, take_text, text_of};
+use super::document::{is_true, list_remaining, quoted, take, take_lines, take_table, take_text, text_of};
 use agent_core::pg::overrides_setting;
 use agent_core::units::Unit;
 use serde_json::{Value, json};
@@ -19,15 +19,15 @@ pub struct Imported {
 }
 
 impl Imported {
-    fn change(&mut self, what: String) {
-        if !self.changed.contains(&what) {
-            self.changed.push(what);
+    fn add_changed(&mut self, message: String) {
+        if !self.changed.contains(&message) {
+            self.changed.push(message);
         }
     }
 
-    fn leave_out(&mut self, what: String) {
-        if !self.left_out.contains(&what) {
-            self.left_out.push(what);
+    fn add_not_imported(&mut self, message: String) {
+        if !self.left_out.contains(&message) {
+            self.left_out.push(message);
         }
     }
 
@@ -42,7 +42,7 @@ impl Imported {
             .map(|(_, value)| value);
         all.retain(|(name, value)| {
             let why = overrides_setting(name, value);
-            why.map(|why| self.leave_out(format!("postgresql.parameters.{name}: {why}")))
+            why.map(|why| self.add_not_imported(format!("postgresql.parameters.{name}: {why}")))
                 .is_none()
         });
         (all, sockets)
@@ -54,7 +54,7 @@ struct Node {
     /// The address at which other nodes reach this node's machine.
     host: String,
     /// The number of earlier nodes on the same machine.
-    neighbors: usize,
+    index_on_host: usize,
     /// The directory of the node's Patroni file, against which relative paths are resolved.
     directory: PathBuf,
     document: Value,
@@ -62,7 +62,7 @@ struct Node {
 
 impl Node {
     fn peer(&self) -> String {
-        format!("{}:{}", self.host, PEER_PORT + self.neighbors)
+        format!("{}:{}", self.host, PEER_PORT + self.index_on_host)
     }
 }
 
@@ -87,9 +87,9 @@ fn with_port(address: &str, default: &str) -> String {
 }
 
 /// Replaces the characters that pgctl does not allow in a name with `-`, and truncates the result.
-fn valid_name(given: &str, also: &[char], length: usize) -> String {
+fn valid_name(given: &str, extra_chars: &[char], length: usize) -> String {
     let keep = |c: char| {
-        if c.is_ascii_alphanumeric() || also.contains(&c) {
+        if c.is_ascii_alphanumeric() || extra_chars.contains(&c) {
             c
         } else {
             '-'
@@ -103,21 +103,21 @@ fn node_name(given: &str) -> String {
 }
 
 fn node(file: &Path, mut document: Value, earlier: &[Node], imported: &mut Imported) -> Result<Node, String> {
-    let shown = file.display();
+    let file_name = file.display();
     let old_key = take_text(&mut document, "postgresql.name");
     let given = take_text(&mut document, "name").or(old_key);
     let stem = file.file_stem().unwrap_or_default().to_string_lossy();
     let name = node_name(given.as_deref().unwrap_or(&stem));
     match given {
-        None => imported.change(format!(
-            "name: \"{shown}\" has none, so the node is named \"{name}\""
+        None => imported.add_changed(format!(
+            "name: \"{file_name}\" has none, so the node is named \"{name}\""
         )),
-        Some(given) if given != name => imported.change(format!("name: \"{given}\" becomes \"{name}\"")),
+        Some(given) if given != name => imported.add_changed(format!("name: \"{given}\" becomes \"{name}\"")),
         Some(_) => {}
     }
     if earlier.iter().any(|other| other.name == name) {
         return Err(format!(
-            "two files have the node name \"{name}\"; set \"name\" in \"{shown}\""
+            "two files have the node name \"{name}\"; set \"name\" in \"{file_name}\""
         ));
     }
     let paths = [
@@ -132,10 +132,10 @@ fn node(file: &Path, mut document: Value, earlier: &[Node], imported: &mut Impor
     let mut hosts = addresses.map(|address| split_address(&address).0.to_owned());
     let host = hosts
         .find(|host| !["", "*", "0.0.0.0", "::", "[::]"].contains(&host.as_str()) && !host.contains(','));
-    let host = host.ok_or_else(|| format!("key \"postgresql.connect_address\" is missing in \"{shown}\""))?;
-    let directory = std::path::absolute(file).map_err(|error| format!("{shown}: {error}"))?;
+    let host = host.ok_or_else(|| format!("key \"postgresql.connect_address\" is missing in \"{file_name}\""))?;
+    let directory = std::path::absolute(file).map_err(|error| format!("{file_name}: {error}"))?;
     Ok(Node {
-        neighbors: earlier.iter().filter(|other| other.host == host).count(),
+        index_on_host: earlier.iter().filter(|other| other.host == host).count(),
         directory: directory.parent().unwrap_or(&directory).to_owned(),
         name,
         host,
@@ -160,7 +160,7 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
     };
     let scope = valid_name(given, &['_', '.'], 60);
     if scope != *given {
-        imported.change(format!("scope: \"{given}\" becomes \"{scope}\""));
+        imported.add_changed(format!("scope: \"{given}\" becomes \"{scope}\""));
     }
     // Patroni reads `bootstrap.dcs` only when it creates the cluster, so the dynamic configuration takes precedence.
     let initial: Vec<Value> = nodes
@@ -193,9 +193,9 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
         .files
         .extend(script.map(|text| ("settings.sh".to_owned(), text)));
     let mut rest = Vec::new();
-    nodes.iter().for_each(|node| left(&node.document, "", &mut rest));
-    left(&json!({ "bootstrap": { "dcs": settings } }), "", &mut rest);
-    rest.into_iter().for_each(|what| imported.leave_out(what));
+    nodes.iter().for_each(|node| list_remaining(&node.document, "", &mut rest));
+    list_remaining(&json!({ "bootstrap": { "dcs": settings } }), "", &mut rest);
+    rest.into_iter().for_each(|message| imported.add_not_imported(message));
     imported.left_out.extend(match nodes.len() {
         1 => Some(
             "other members: one file yields a one-node cluster, and the agent refuses to start one from a standby; \
@@ -219,22 +219,22 @@ fn bootstrap(settings: &mut Value, imported: &mut Imported) -> String {
         (true, false) => "quorum",
     };
     let mut text = format!("\n[bootstrap]\nsync_mode = \"{mode}\"\n");
-    for (theirs, ours) in [
+    for (patroni_key, pgctl_key) in [
         ("synchronous_node_count", "sync_standbys"),
         ("maximum_lag_on_failover", "max_lag_bytes"),
     ] {
-        let Some(given) = take_text(settings, theirs) else {
+        let Some(given) = take_text(settings, patroni_key) else {
             continue;
         };
         let number = Unit::Bytes.parse(&given).ok().filter(|number| *number > 0);
         match number.filter(|number| {
             agent_core::cluster::Settings::default()
-                .assign(ours, &number.to_string())
+                .assign(pgctl_key, &number.to_string())
                 .is_ok()
         }) {
-            Some(number) => text += &format!("{ours} = {number}\n"),
-            None => imported.leave_out(format!(
-                "bootstrap.dcs.{theirs}: {ours} does not allow the value {given}"
+            Some(number) => text += &format!("{pgctl_key} = {number}\n"),
+            None => imported.add_not_imported(format!(
+                "bootstrap.dcs.{patroni_key}: {pgctl_key} does not allow the value {given}"
             )),
         }
     }
@@ -275,7 +275,7 @@ fn script(parameters: &[(String, String)], settings: &mut Value) -> Option<Strin
 }
 
 fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<String, String> {
-    let state_dir = match node.neighbors {
+    let state_dir = match node.index_on_host {
         0 => "/var/lib/pgctl".to_owned(),
         _ => format!("/var/lib/pgctl-{}", node.name),
     };
@@ -304,7 +304,7 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
         ),
         format!(
             "\n[peer]\nlisten = \"{any}:{}\"\nadvertise = {}",
-            PEER_PORT + node.neighbors,
+            PEER_PORT + node.index_on_host,
             quoted(&node.peer())
         ),
         "\n[security]\n# Create this file once with `pgctl secret new` and copy it to every node.\n\
@@ -327,7 +327,7 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
         lines.push(format!("\n[fencing]\nwatchdog = {}", quoted(&mode)));
         let device = take_text(&mut node.document, "watchdog.device");
         lines.extend(device.map(|device| format!("watchdog_device = {}", quoted(&device))));
-        imported.change(
+        imported.add_changed(
             "watchdog: the machine is reset after 1 s instead of after ttl minus safety_margin (docs/fencing.md)".to_owned(),
         );
     }
@@ -357,7 +357,7 @@ fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
                 continue;
             }
             "clonefrom" | "nostream" | "sync_priority" => {
-                imported.leave_out(format!(
+                imported.add_not_imported(format!(
                     "tags.{name}: the agents choose sources and synchronous standbys automatically"
                 ));
                 continue;
@@ -382,7 +382,7 @@ fn addresses(node: &mut Node, section: &str, default_port: &str, imported: &mut 
     let port = port.unwrap_or(default_port);
     let ip = hosts.trim_matches(['[', ']']).parse().unwrap_or_else(|_| {
         if !["", "*"].contains(&hosts) {
-            imported.change(format!(
+            imported.add_changed(format!(
                 "{section}.listen: \"{hosts}\" becomes all IPv4 addresses"
             ));
         }
@@ -408,7 +408,7 @@ fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result
             take_text(&mut node.document, &format!("postgresql.{key}")).filter(|path| !path.is_empty())?;
         let path: PathBuf = node.directory.join(&given).components().collect();
         if Path::new(&given).is_relative() {
-            imported.change(format!(
+            imported.add_changed(format!(
                 "postgresql.{key}: \"{given}\" is taken as \"{}\"",
                 path.display()
             ));
@@ -432,14 +432,14 @@ fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result
         .find(|path| path.starts_with('/'));
     let socket = socket.unwrap_or("/run/postgresql");
     if sockets.as_deref().is_some_and(|given| given != socket) {
-        imported.change(format!(
+        imported.add_changed(format!(
             "{SOCKETS}: only \"{socket}\" is used after the next restart"
         ));
     }
     lines.push(format!("socket_dir = {}", quoted(socket)));
     lines.push(match config_dir.filter(|directory| *directory != data_dir) {
         Some(directory) => {
-            imported.change(format!("postgresql.config_dir: the agent copies the files in \"{directory}\", which needs a restart"));
+            imported.add_changed(format!("postgresql.config_dir: the agent copies the files in \"{directory}\", which needs a restart"));
             format!("# The agent adopts the configuration in {directory} when it starts the server: stop PostgreSQL after Patroni.")
         }
         None => "# Adopt the server that Patroni left running, without a restart.\nadopt_running = true".to_owned(),
@@ -521,7 +521,7 @@ watchdog: {mode: automatic, device: /dev/watchdog1}
     }
 
     #[test]
-    fn node_files_have_what_patroni_had() {
+    fn node_files_preserve_patroni_settings() {
         let imported = imported();
         let names: Vec<&str> = imported.files.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, ["n1-example.toml", "n2.toml", "settings.sh"]);
@@ -546,7 +546,7 @@ watchdog: {mode: automatic, device: /dev/watchdog1}
     }
 
     #[test]
-    fn a_server_with_its_configuration_elsewhere_has_to_stop() {
+    fn separate_config_dir_requires_server_stop() {
         let text = N1.replace(
             "  data_dir:",
             "  config_dir: /etc/postgresql/15/main\n  data_dir:",
@@ -560,16 +560,16 @@ watchdog: {mode: automatic, device: /dev/watchdog1}
     }
 
     #[test]
-    fn what_does_not_carry_over_is_told_with_its_reason_and_without_secrets() {
-        let told = imported().left_out;
-        for what in ["etcd3: ", "bootstrap.dcs.ttl: ", "two nodes have no majority"] {
-            assert!(told.iter().any(|line| line.starts_with(what)), "{what}: {told:?}");
+    fn lists_skipped_settings_with_reasons_and_no_secrets() {
+        let not_imported = imported().left_out;
+        for message in ["etcd3: ", "bootstrap.dcs.ttl: ", "two nodes have no majority"] {
+            assert!(not_imported.iter().any(|line| line.starts_with(message)), "{message}: {not_imported:?}");
         }
-        assert!(!format!("{told:?}").contains("hunter2"));
+        assert!(!format!("{not_imported:?}").contains("hunter2"));
     }
 
     #[test]
-    fn other_files_are_refused() {
+    fn rejects_non_patroni_files() {
         assert!(read("- a\n- b").is_err());
         assert!(read("a: [").is_err());
         let nameless = read("scope: main").expect("YAML");

@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash};
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use proto::Named;
 use proto::procedure::{ErrorClass, Kind, ListReply, Procedure, Progress, State, Unit};
 
@@ -31,7 +31,7 @@ pub(super) fn progress(progress: &Progress) -> String {
     let mut text = amount(progress.done);
     text.extend(progress.total.map(|total| format!(" of {}", amount(total))));
     text.extend(progress.per_second.map(|rate| format!(", {}/s", amount(rate))));
-    text.extend(progress.time_left_ms.map(|left| format!(", {} left", span(left))));
+    text.extend(progress.time_left_ms.map(|left| format!(", {} left", format_duration(left))));
     text
 }
 
@@ -119,7 +119,7 @@ mod tests {
             (Some(4 << 30), Some(100 << 20), Some(30_000));
         assert_eq!(
             progress(&copied),
-            format!("1.0 GB of 4.0 GB, 100.0 MB/s, {} left", span(30_000))
+            format!("1.0 GB of 4.0 GB, 100.0 MB/s, {} left", format_duration(30_000))
         );
     }
 }

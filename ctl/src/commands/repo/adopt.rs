@@ -1,12 +1,12 @@
 //! `pgctl repo adopt`: recreates a lost `repository.json`, or reinitializes a lost repository.
 
 use crate::cli::Globals;
-use crate::commands::wal::status::ask;
+use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::ownership::LocalCluster;
-use crate::repositories::{Which, refused};
-use repository::{RepositoryConfig, adopt, begin_anew, survey};
+use crate::repositories::{RepositoryArgs, repository_failure};
+use repository::{RepositoryConfig, adopt, reinitialize, inspect};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub struct Args {
     #[arg(long, short = 'y', requires = "lost")]
     yes: bool,
     #[command(flatten)]
-    which: Which,
+    which: RepositoryArgs,
 }
 
 #[derive(Serialize)]
@@ -52,15 +52,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             Some(id) => vec![id.clone()],
             None => known_ids(globals, &config.name).await,
         };
-        confirm(&question(&config), args.yes)?;
-        begin_anew(&config, &known).await
+        confirm(&confirmation_prompt(&config), args.yes)?;
+        reinitialize(&config, &known).await
     } else {
         if args.id.is_none() {
             check_new_id(&args.which, &config).await?;
         }
         adopt(&config, args.id.as_deref()).await
     };
-    let (id, written) = adopted.map_err(refused)?;
+    let (id, written) = adopted.map_err(repository_failure)?;
     let adopted = Adopted {
         repository: config.name,
         id,
@@ -84,11 +84,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 }
 
 /// A new ID makes the agents that know the previous one reject the repository, so only an owner may assign it.
-async fn check_new_id(which: &Which, config: &RepositoryConfig) -> Result<(), Failure> {
+async fn check_new_id(which: &RepositoryArgs, config: &RepositoryConfig) -> Result<(), Failure> {
     let Some(local) = LocalCluster::find(which)? else {
         return Ok(());
     };
-    let found = survey(config).await.map_err(refused)?;
+    let found = inspect(config).await.map_err(repository_failure)?;
     let owners: Vec<&str> = found.lines.iter().filter_map(|it| it.owner.as_deref()).collect();
     if found.id.is_some() || owners.is_empty() || owners.iter().any(|id| local.has_id(id)) {
         return Ok(());
@@ -100,19 +100,19 @@ async fn check_new_id(which: &Which, config: &RepositoryConfig) -> Result<(), Fa
             config.name,
             owners.join(", ")
         ),
-        next: "Run the command on a node of an owner, or specify the ID with --id.".to_owned(),
+        hint: "Run the command on a node of an owner, or specify the ID with --id.".to_owned(),
     })
 }
 
-fn question(config: &RepositoryConfig) -> String {
-    let place = config.path.as_ref().map_or_else(String::new, |path| {
+fn confirmation_prompt(config: &RepositoryConfig) -> String {
+    let mount_warning = config.path.as_ref().map_or_else(String::new, |path| {
         format!(
             " An unmounted volume also looks empty: check the mounts for \"{}\".",
             path.display()
         )
     });
     format!(
-        "All contents of repository \"{}\" will be treated as lost.{place} Reinitialize it?",
+        "All contents of repository \"{}\" will be treated as lost.{mount_warning} Reinitialize it?",
         config.name
     )
 }
@@ -124,27 +124,27 @@ async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
         Some(session) => session.cluster().await.ok().map(|cluster| cluster.members),
         None => None,
     };
-    let (mut known, mut silent) = (BTreeSet::new(), Vec::new());
+    let (mut known, mut unreachable) = (BTreeSet::new(), Vec::new());
     for member in members.iter().flatten().filter(|member| member.kind == "data") {
         let Some(session) = &session else { break };
-        match ask(session, &member.peer).await {
+        match fetch_archive_status(session, &member.peer).await {
             Ok(status) => {
-                let of_it = status
+                let matching = status
                     .repositories
                     .into_iter()
                     .filter(|it| it.name == name && !it.id.is_empty());
-                known.extend(of_it.map(|it| it.id));
+                known.extend(matching.map(|it| it.id));
             }
-            Err(_) => silent.push(member.name.clone()),
+            Err(_) => unreachable.push(member.name.clone()),
         }
     }
-    if members.is_none() || !silent.is_empty() {
-        let who = match silent.as_slice() {
+    if members.is_none() || !unreachable.is_empty() {
+        let agents = match unreachable.as_slice() {
             [] => "any agent".to_owned(),
-            silent => format!("some agents ({})", silent.join(", ")),
+            unreachable => format!("some agents ({})", unreachable.join(", ")),
         };
         eprintln!(
-            "could not get the previous repository ID from {who}: if an agent rejects the repository \
+            "could not get the previous repository ID from {agents}: if an agent rejects the repository \
              later, repeat this command with --id ID, using the ID in its error message"
         );
     }

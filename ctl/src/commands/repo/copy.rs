@@ -3,13 +3,13 @@
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
 use crate::ownership::check_owner;
-use crate::repositories::{Which, refused};
-use repository::{Copied, Repository, copy};
+use crate::repositories::{RepositoryArgs, repository_failure};
+use repository::{CopyReport, Repository, copy};
 use serde::Serialize;
 use std::path::PathBuf;
 
 /// The maximum number of skipped objects listed in text output.
-const NAMED: usize = 20;
+const MAX_LISTED_SKIPPED: usize = 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -36,13 +36,13 @@ pub struct Args {
 }
 
 #[derive(Serialize)]
-struct Done {
+struct CopyResult {
     from: String,
     to: String,
     cluster: String,
     incarnation: String,
     #[serde(flatten)]
-    copied: Copied,
+    copied: CopyReport,
 }
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
@@ -54,62 +54,62 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             args.config.display()
         ))
     })?;
-    let mut lines = from.lines(&cluster).await.map_err(refused)?;
-    lines.retain(|line| {
+    let mut incarnations = from.incarnations(&cluster).await.map_err(repository_failure)?;
+    incarnations.retain(|key| {
         args.incarnation
             .as_deref()
-            .is_none_or(|id| line.incarnation() == id)
+            .is_none_or(|id| key.incarnation() == id)
     });
-    if lines.is_empty() {
+    if incarnations.is_empty() {
         let message = format!(
             "repository \"{}\" has no data for cluster \"{cluster}\"",
             args.from
         );
         return Err(Failure::refused("nothing-archived", message));
     }
-    let targets: Vec<_> = lines.iter().map(|line| (&to, line)).collect();
-    check_owner(&which(args, &args.to), &targets).await?;
-    let mut done = Vec::new();
-    for line in lines {
-        let mut meter = Meter::of(&format!("{} to {}", args.from, args.to));
-        let progress = |copied, all| meter.tell(format!("{} of {}", bytes(copied), bytes(all)));
-        let copied = copy(&from, &to, &line, progress)
+    let targets: Vec<_> = incarnations.iter().map(|key| (&to, key)).collect();
+    check_owner(&repository_args(args, &args.to), &targets).await?;
+    let mut results = Vec::new();
+    for key in incarnations {
+        let mut meter = Meter::new(&format!("{} to {}", args.from, args.to));
+        let progress = |copied, all| meter.update(format!("{} of {}", bytes(copied), bytes(all)));
+        let copied = copy(&from, &to, &key, progress)
             .await
             .map_err(|error| Failure::Refused {
                 id: "repository".to_owned(),
                 message: error.to_string(),
-                next: "Run the command again to resume the copy.".to_owned(),
+                hint: "Run the command again to resume the copy.".to_owned(),
             })?;
         drop(meter);
-        done.push(Done {
+        results.push(CopyResult {
             from: args.from.clone(),
             to: args.to.clone(),
-            cluster: line.cluster().to_owned(),
-            incarnation: line.incarnation().to_owned(),
+            cluster: key.cluster().to_owned(),
+            incarnation: key.incarnation().to_owned(),
             copied,
         });
     }
     match format {
-        Format::Json => output::json(&done)?,
-        Format::Table => done.iter().try_for_each(print)?,
+        Format::Json => output::json(&results)?,
+        Format::Table => results.iter().try_for_each(print)?,
     }
-    let left: usize = done.iter().map(|one| one.copied.left_out.len()).sum();
-    if left == 0 {
+    let skipped: usize = results.iter().map(|one| one.copied.left_out.len()).sum();
+    if skipped == 0 {
         return Ok(());
     }
     Err(Failure::Refused {
         id: "left-out".to_owned(),
         message: format!(
-            "could not copy {left} objects: they are damaged or incomplete in repository \"{}\"",
+            "could not copy {skipped} objects: they are damaged or incomplete in repository \"{}\"",
             args.from
         ),
-        next: "Copy them from another repository, or take a new backup with `pgctl backup create`."
+        hint: "Copy them from another repository, or take a new backup with `pgctl backup create`."
             .to_owned(),
     })
 }
 
-fn which(args: &Args, name: &str) -> Which {
-    Which {
+fn repository_args(args: &Args, name: &str) -> RepositoryArgs {
+    RepositoryArgs {
         config: args.config.clone(),
         repository: Some(name.to_owned()),
         cluster: args.cluster.clone(),
@@ -118,27 +118,27 @@ fn which(args: &Args, name: &str) -> Which {
 }
 
 async fn open(args: &Args, name: &str) -> Result<(Repository, Option<String>), Failure> {
-    let (config, cluster) = which(args, name).read()?;
-    let repository = Repository::open(&config).await.map_err(refused)?;
+    let (config, cluster) = repository_args(args, name).read()?;
+    let repository = Repository::open(&config).await.map_err(repository_failure)?;
     Ok((repository, cluster))
 }
 
-fn print(done: &Done) -> Result<(), Failure> {
-    let copied = &done.copied;
+fn print(result: &CopyResult) -> Result<(), Failure> {
+    let copied = &result.copied;
     output::line(format!(
         "{} (incarnation {}): {} objects, {}; {} backups, {} dumps",
-        done.cluster,
-        done.incarnation,
+        result.cluster,
+        result.incarnation,
         copied.objects,
         bytes(copied.stored_bytes),
         copied.backups.len(),
         copied.dumps.len()
     ))?;
-    for left in copied.left_out.iter().take(NAMED) {
-        output::line(format!("  skipped: {}: {}", left.key, left.why))?;
+    for skipped in copied.left_out.iter().take(MAX_LISTED_SKIPPED) {
+        output::line(format!("  skipped: {}: {}", skipped.key, skipped.why))?;
     }
-    if copied.left_out.len() > NAMED {
-        let more = copied.left_out.len() - NAMED;
+    if copied.left_out.len() > MAX_LISTED_SKIPPED {
+        let more = copied.left_out.len() - MAX_LISTED_SKIPPED;
         output::line(format!("  and {more} more: use -o json to list all"))?;
     }
     Ok(())

@@ -2,23 +2,23 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
-use crate::repositories::{Which, refused};
+use crate::repositories::{RepositoryArgs, repository_failure};
 use crate::wall_time::utc;
-use repository::{Survey, survey};
+use repository::{RepositorySummary, inspect};
 use serde::Serialize;
 
 #[derive(Serialize)]
-struct Inspected {
+struct RepositoryInspection {
     repository: String,
     #[serde(flatten)]
-    survey: Survey,
+    survey: RepositorySummary,
 }
 
-pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
+pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(), Failure> {
     let mut all = Vec::new();
-    for config in which.read_each()?.0 {
-        let survey = survey(&config).await.map_err(refused)?;
-        all.push(Inspected {
+    for config in repository_args.read_each()?.0 {
+        let survey = inspect(&config).await.map_err(repository_failure)?;
+        all.push(RepositoryInspection {
             repository: config.name,
             survey,
         });
@@ -29,7 +29,7 @@ pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
     }
 }
 
-fn print(inspected: &Inspected) -> Result<(), Failure> {
+fn print(inspected: &RepositoryInspection) -> Result<(), Failure> {
     let survey = &inspected.survey;
     let id = match (&survey.id, survey.format) {
         (Some(id), Some(format)) => format!("id {id}, format {format}"),
@@ -37,34 +37,34 @@ fn print(inspected: &Inspected) -> Result<(), Failure> {
     };
     output::line(format!("repository {}: {id}", inspected.repository))?;
     let time = |ms: Option<i64>| or_dash(ms.and_then(|ms| u64::try_from(ms).ok()).map(utc));
-    for line in &survey.lines {
+    for incarnation in &survey.lines {
         output::line(format!(
             "  {} (incarnation {}), written {} to {}",
-            line.cluster,
-            line.incarnation,
-            time(line.oldest_ms),
-            time(line.newest_ms)
+            incarnation.cluster,
+            incarnation.incarnation,
+            time(incarnation.oldest_ms),
+            time(incarnation.newest_ms)
         ))?;
-        if let Some(owner) = &line.owner {
+        if let Some(owner) = &incarnation.owner {
             output::line(format!("    owner: cluster {owner}"))?;
         }
-        if let Some(key) = &line.current_key {
+        if let Some(key) = &incarnation.current_key {
             output::line(format!("    current encryption key: {key}"))?;
         }
-        for (folder, heap) in &line.heaps {
+        for (directory, totals) in &incarnation.heaps {
             output::line(format!(
-                "    {folder:<10} {:>8} objects  {:>10}",
-                heap.objects,
-                bytes(heap.stored_bytes)
+                "    {directory:<10} {:>8} objects  {:>10}",
+                totals.objects,
+                bytes(totals.stored_bytes)
             ))?;
         }
-        for (by, count) in &line.keys {
-            let ours = if survey.key.as_deref() == Some(by) {
+        for (key_id, count) in &incarnation.keys {
+            let key_note = if survey.key.as_deref() == Some(key_id) {
                 " (the configured key)"
             } else {
                 ""
             };
-            output::line(format!("    {count} data keys encrypted with key {by}{ours}"))?;
+            output::line(format!("    {count} data keys encrypted with key {key_id}{key_note}"))?;
         }
     }
     for path in &survey.temporary {

@@ -3,47 +3,47 @@
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter};
 use crate::ownership::LocalCluster;
-use crate::repositories::{Which, refused};
-use repository::{Line, Rekeyed, Repository, RepositoryConfig, Secret, predecessors, rekey, rekey_only};
+use crate::repositories::{RepositoryArgs, repository_failure};
+use repository::{IncarnationKey, Rekeyed, Repository, RepositoryConfig, Secret, predecessors, rekey, rekey_only};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::Path;
 
 #[derive(Serialize)]
-struct Done {
+struct RekeyResult {
     repository: String,
     #[serde(flatten)]
     rekeyed: Rekeyed,
 }
 
-pub async fn run(format: Format, which: &Which, old_key_file: &Path) -> Result<(), Failure> {
-    let shown = old_key_file.display();
+pub async fn run(format: Format, repository_args: &RepositoryArgs, old_key_file: &Path) -> Result<(), Failure> {
+    let key_path = old_key_file.display();
     let text = limits::read_to_string(old_key_file)
-        .map_err(|error| Failure::usage(format!("could not read key file \"{shown}\": {error}")))?;
+        .map_err(|error| Failure::usage(format!("could not read key file \"{key_path}\": {error}")))?;
     // Do not include the file's contents in the error, because they may be most of a key.
     let old = Secret::parse(&text).ok_or_else(|| {
         Failure::usage(format!(
-            "invalid key in file \"{shown}\": expected 64 hexadecimal digits"
+            "invalid key in file \"{key_path}\": expected 64 hexadecimal digits"
         ))
     })?;
-    let (configs, cluster) = which.read_each()?;
-    let local = LocalCluster::find(which)?;
+    let (configs, cluster) = repository_args.read_each()?;
+    let local = LocalCluster::find(repository_args)?;
     let mut selected = Vec::new();
     for config in configs.into_iter().filter(RepositoryConfig::encrypts) {
-        let lines = select(which, &config, cluster.as_deref(), local.as_ref()).await?;
+        let lines = select(repository_args, &config, cluster.as_deref(), local.as_ref()).await?;
         selected.push((config, lines));
     }
     let mut all = Vec::new();
     for (config, lines) in selected {
-        let mut meter = Meter::of(&config.name);
-        let progress = |done: Rekeyed| meter.tell(format!("{} data keys", done.changed + done.already));
+        let mut meter = Meter::new(&config.name);
+        let progress = |done: Rekeyed| meter.update(format!("{} data keys", done.changed + done.already));
         let rekeyed = match &lines {
             Some(lines) => rekey_only(&config, lines, &old, progress).await,
             None => rekey(&config, &old, progress).await,
         };
-        let rekeyed = rekeyed.map_err(refused)?;
+        let rekeyed = rekeyed.map_err(repository_failure)?;
         drop(meter);
-        all.push(Done {
+        all.push(RekeyResult {
             repository: config.name,
             rekeyed,
         });
@@ -64,19 +64,19 @@ pub async fn run(format: Format, which: &Which, old_key_file: &Path) -> Result<(
 
 /// The incarnations to rotate; `None` for the whole repository. Other clusters would lose access to their backups.
 async fn select(
-    which: &Which,
+    repository_args: &RepositoryArgs,
     config: &RepositoryConfig,
     cluster: Option<&str>,
     local: Option<&LocalCluster>,
-) -> Result<Option<Vec<Line>>, Failure> {
-    if cluster.is_none() && local.is_none() && which.incarnation.is_none() {
+) -> Result<Option<Vec<IncarnationKey>>, Failure> {
+    if cluster.is_none() && local.is_none() && repository_args.incarnation.is_none() {
         return Ok(None);
     }
-    let repository = Repository::open(config).await.map_err(refused)?;
-    let all = repository.all_lines().await.map_err(refused)?;
+    let repository = Repository::open(config).await.map_err(repository_failure)?;
+    let all = repository.all_lines().await.map_err(repository_failure)?;
     let named = all.iter().filter(|line| {
         cluster.is_none_or(|name| line.cluster() == name)
-            && which
+            && repository_args
                 .incarnation
                 .as_deref()
                 .is_none_or(|id| line.incarnation() == id)
@@ -90,8 +90,8 @@ async fn select(
             continue;
         }
         selected.insert(line.clone());
-        if which.incarnation.is_none() {
-            selected.extend(predecessors(&repository, line).await.map_err(refused)?);
+        if repository_args.incarnation.is_none() {
+            selected.extend(predecessors(&repository, line).await.map_err(repository_failure)?);
         }
     }
     if selected.is_empty() && !all.is_empty() {

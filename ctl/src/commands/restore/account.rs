@@ -38,7 +38,7 @@ impl Account {
         Err(Failure::Refused {
             id: "no-os-user".to_owned(),
             message,
-            next: "Specify the server's account with --os-user.".to_owned(),
+            hint: "Specify the server's account with --os-user.".to_owned(),
         })
     }
 
@@ -77,7 +77,7 @@ impl Account {
                     self.name(),
                     parent.display()
                 ),
-                next: "Choose another directory, or change its permissions.".to_owned(),
+                hint: "Choose another directory, or change its permissions.".to_owned(),
             });
         }
         // Keep the links in the path: their owners decide whether root may follow them.

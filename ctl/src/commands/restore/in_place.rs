@@ -3,7 +3,7 @@
 
 use super::{Args, target};
 use crate::cli::Globals;
-use crate::commands::through;
+use crate::commands::select_agent;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::recovery_wait::RecoveryWait;
@@ -12,82 +12,82 @@ use crate::wall_time::utc;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
 use proto::control::{Cluster, Member};
-use repository::Target;
+use repository::RecoveryTarget;
 use std::time::{Duration, Instant};
 
 /// The time within which a request is committed or rejected.
-const ANSWER: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(500);
 /// How long the agents may be unreachable while the restore is followed.
-const SILENCE: Duration = Duration::from_secs(60);
+const NO_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the cluster may reject writes while no node is recovering.
-const SERVES: Duration = Duration::from_secs(120);
+const WRITABLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let session = globals.session()?;
     let cluster = session.cluster().await?;
     if args.status {
-        return show(globals.output, &newest(&session, &cluster).await?);
+        return show(globals.output, &latest_status(&session, &cluster).await?);
     }
     if args.in_place {
         return begin(globals, args, &session, &cluster).await;
     }
-    let now = newest(&session, &cluster).await?;
+    let status = latest_status(&session, &cluster).await?;
     if args.step {
         let to = RestoreClusterRequest {
-            target: Some(wire(args)?),
-            ..order("step")
+            target: Some(target_to_proto(args)?),
+            ..new_request("step")
         };
-        let planned = ask(&session, &cluster, to).await?;
+        let planned = send_to_any(&session, &cluster, to).await?;
         planned.lines.iter().for_each(|line| eprintln!("{line}"));
         return follow(globals, &session, &cluster).await;
     }
     if args.abort {
         confirm("Abort the restore and return to the original data?", args.yes)?;
-        let reply = ask(&session, &cluster, order("abort")).await?;
+        let reply = send_to_any(&session, &cluster, new_request("abort")).await?;
         eprintln!("{}", reply.last);
-        return serve(globals, &session).await;
+        return wait_until_writable(globals, &session).await;
     }
-    if now.phase != "inspecting" && now.phase != "committing" {
+    if status.phase != "inspecting" && status.phase != "committing" {
         return Err(Failure::refused(
             "not-inspecting",
             format!(
                 "cannot commit the restore: {}",
-                if now.phase.is_empty() {
+                if status.phase.is_empty() {
                     "no restore is in progress"
                 } else {
-                    &now.phase
+                    &status.phase
                 }
             ),
         ));
     }
     let question = format!(
         "Make {} the primary at {} ({})? All later changes will be discarded.",
-        now.node,
-        now.reached_lsn,
-        last_commit(&now)
+        status.node,
+        status.reached_lsn,
+        last_commit(&status)
     );
     confirm(&question, args.yes)?;
     let commit = RestoreClusterRequest {
-        round: now.round,
-        ..order("commit")
+        round: status.round,
+        ..new_request("commit")
     };
-    ask(&session, &cluster, commit).await?;
-    serve(globals, &session).await?;
+    send_to_any(&session, &cluster, commit).await?;
+    wait_until_writable(globals, &session).await?;
     eprintln!("queued a full backup of the restored cluster: see `pgctl backup schedule show`");
     Ok(())
 }
 
 async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Cluster) -> Result<(), Failure> {
     let member = match &args.node {
-        Some(name) => through::named(cluster, name)?,
+        Some(name) => select_agent::member_by_name(cluster, name)?,
         None => primary(cluster)?,
     };
     let preview = RestoreClusterRequest {
-        target: Some(wire(args)?),
-        ..order("preview")
+        target: Some(target_to_proto(args)?),
+        ..new_request("preview")
     };
-    let planned = ask_one(session, member, preview.clone()).await?;
+    let planned = send_to_member(session, member, preview.clone()).await?;
     if args.preview && globals.output == Format::Json {
         return output::json(&planned);
     }
@@ -114,7 +114,7 @@ async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Clus
         act: "begin".to_owned(),
         ..preview
     };
-    ask_one(session, member, begin).await?;
+    send_to_member(session, member, begin).await?;
     follow(globals, session, cluster).await
 }
 
@@ -126,27 +126,27 @@ fn primary(cluster: &Cluster) -> Result<&Member, Failure> {
     found.ok_or_else(|| Failure::usage("cluster has no primary: specify the node to restore with --node"))
 }
 
-fn order(act: &str) -> RestoreClusterRequest {
+fn new_request(action: &str) -> RestoreClusterRequest {
     RestoreClusterRequest {
         request: Session::request_id(),
-        act: act.to_owned(),
+        act: action.to_owned(),
         ..RestoreClusterRequest::default()
     }
 }
 
-fn wire(args: &Args) -> Result<RestoreClusterTarget, Failure> {
+fn target_to_proto(args: &Args) -> Result<RestoreClusterTarget, Failure> {
     let (kind, value) = match target(args)? {
-        Target::Immediate => ("immediate", String::new()),
+        RecoveryTarget::Immediate => ("immediate", String::new()),
         // Agents of release 0.3.0 and earlier accept only whole milliseconds.
-        Target::Time(us) if us % 1_000 == 0 => ("time", (us / 1_000).to_string()),
-        Target::Time(us) => (
+        RecoveryTarget::Time(us) if us % 1_000 == 0 => ("time", (us / 1_000).to_string()),
+        RecoveryTarget::Time(us) => (
             "time",
             format!("{}.{:03}", us.div_euclid(1_000), us.rem_euclid(1_000)),
         ),
-        Target::Lsn(lsn) => ("lsn", lsn.to_string()),
-        Target::Xid(xid) => ("xid", xid.to_string()),
-        Target::Name(name) => ("name", name),
-        Target::Latest => {
+        RecoveryTarget::Lsn(lsn) => ("lsn", lsn.to_string()),
+        RecoveryTarget::Xid(xid) => ("xid", xid.to_string()),
+        RecoveryTarget::Name(name) => ("name", name),
+        RecoveryTarget::Latest => {
             return Err(Failure::usage(
                 "in-place restore requires a target: --to-time, --to-lsn, --to-xid, --to-name or \
                  --to-immediate",
@@ -165,15 +165,15 @@ fn wire(args: &Args) -> Result<RestoreClusterTarget, Failure> {
 
 /// Returns the restore status from the agent with the highest applied log index. An agent that has just started may be
 /// behind.
-async fn newest(session: &Session, cluster: &Cluster) -> Result<RestoreClusterReply, Failure> {
-    let mut asking = tokio::task::JoinSet::new();
+async fn latest_status(session: &Session, cluster: &Cluster) -> Result<RestoreClusterReply, Failure> {
+    let mut tasks = tokio::task::JoinSet::new();
     for member in cluster.members.clone() {
         let session = session.clone();
-        asking.spawn(async move { ask_one(&session, &member, order("status")).await });
+        tasks.spawn(async move { send_to_member(&session, &member, new_request("status")).await });
     }
     let mut newest: Option<RestoreClusterReply> = None;
     let mut tried = Vec::new();
-    for answer in asking.join_all().await {
+    for answer in tasks.join_all().await {
         match answer {
             Ok(reply)
                 if newest
@@ -191,14 +191,14 @@ async fn newest(session: &Session, cluster: &Cluster) -> Result<RestoreClusterRe
 }
 
 /// Sends the request to the first agent that responds.
-async fn ask(
+async fn send_to_any(
     session: &Session,
     cluster: &Cluster,
     request: RestoreClusterRequest,
 ) -> Result<RestoreClusterReply, Failure> {
     let mut tried = Vec::new();
     for member in &cluster.members {
-        match ask_one(session, member, request.clone()).await {
+        match send_to_member(session, member, request.clone()).await {
             Err(Failure::Unreachable { tried: more }) => tried.extend(more),
             answer => return answer,
         }
@@ -206,7 +206,7 @@ async fn ask(
     Err(Failure::Unreachable { tried })
 }
 
-async fn ask_one(
+async fn send_to_member(
     session: &Session,
     member: &Member,
     request: RestoreClusterRequest,
@@ -219,34 +219,34 @@ async fn ask_one(
     let timeout = if request.target.is_some() {
         NO_TIMEOUT
     } else {
-        ANSWER
+        REQUEST_TIMEOUT
     };
     let answered = tokio::time::timeout(timeout, client.restore_cluster(request))
         .await
         .map_err(|_| unreachable(format!("request timed out after {} s", timeout.as_secs())))?;
     answered.map(tonic::Response::into_inner).map_err(|status| {
-        Failure::of_agent(&status).unwrap_or_else(|| unreachable(status.message().to_owned()))
+        Failure::from_agent_status(&status).unwrap_or_else(|| unreachable(status.message().to_owned()))
     })
 }
 
 /// Prints progress until the restored server is ready for inspection or the restore has ended.
 async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Result<(), Failure> {
-    let mut told = String::new();
-    let mut heard = Instant::now();
+    let mut last_printed = String::new();
+    let mut last_response = Instant::now();
     loop {
-        match newest(session, cluster).await {
-            Ok(now) => {
-                heard = Instant::now();
-                let what = format!("{} {}", now.phase, now.trouble);
-                if what != told {
-                    eprintln!("{}", what.trim_end());
-                    told = what;
+        match latest_status(session, cluster).await {
+            Ok(status) => {
+                last_response = Instant::now();
+                let line = format!("{} {}", status.phase, status.trouble);
+                if line != last_printed {
+                    eprintln!("{}", line.trim_end());
+                    last_printed = line;
                 }
-                if !matches!(now.phase.as_str(), "stopping" | "restoring") {
-                    return show(globals.output, &now);
+                if !matches!(status.phase.as_str(), "stopping" | "restoring") {
+                    return show(globals.output, &status);
                 }
             }
-            Err(failure) if heard.elapsed() > SILENCE => return Err(failure),
+            Err(failure) if last_response.elapsed() > NO_RESPONSE_TIMEOUT => return Err(failure),
             Err(_) => {}
         }
         tokio::time::sleep(POLL).await;
@@ -254,8 +254,8 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
 }
 
 /// Waits until the cluster accepts writes again.
-async fn serve(globals: &Globals, session: &Session) -> Result<(), Failure> {
-    let mut wait = RecoveryWait::new(SERVES);
+async fn wait_until_writable(globals: &Globals, session: &Session) -> Result<(), Failure> {
+    let mut wait = RecoveryWait::new(WRITABLE_TIMEOUT);
     loop {
         if let Ok(cluster) = session.cluster().await {
             if cluster.writable {

@@ -1,10 +1,10 @@
 //! Prepares the recovery of a restored data directory.
 
 use super::account::Account;
-use super::{Action, Args, scratch};
+use super::{Action, Args, temp_server};
 use crate::failure::Failure;
-use crate::repositories::refused;
-use repository::{RecoverySetup, Target};
+use crate::repositories::repository_failure;
+use repository::{RecoverySetup, RecoveryTarget};
 
 /// `account` is set if root restores for another account, which then needs [`hand_over`].
 pub(super) fn configure(
@@ -12,10 +12,10 @@ pub(super) fn configure(
     args: &Args,
     account: Option<&Account>,
 ) -> Result<(), String> {
-    let own = std::env::current_exe().map_err(|error| error.to_string())?;
+    let executable = std::env::current_exe().map_err(|error| error.to_string())?;
     let config = account.is_none().then(|| args.which.config.canonicalize());
     let config = config.transpose().map_err(|error| error.to_string())?;
-    let unreadable = setup.configure(&own, config.as_deref(), settings(setup, args));
+    let unreadable = setup.configure(&executable, config.as_deref(), settings(setup, args));
     if let Some(file) = unreadable.map_err(|error| error.to_string())? {
         eprintln!("disabling SSL in the restored server: could not read file \"{file}\"");
     }
@@ -29,7 +29,7 @@ fn settings(setup: &RecoverySetup<'_>, args: &Args) -> Vec<(&'static str, String
         ("port", args.port.to_string()),
         ("unix_socket_directories", args.socket_dir.display().to_string()),
     ];
-    if setup.plan.target != Target::Latest {
+    if setup.plan.target != RecoveryTarget::Latest {
         let action = match args.action {
             Action::Pause => "pause",
             Action::Promote => "promote",
@@ -45,7 +45,7 @@ fn settings(setup: &RecoverySetup<'_>, args: &Args) -> Vec<(&'static str, String
         all.push(("max_logical_replication_workers", "0".to_owned()));
     }
     if args.scratch.is_some() {
-        all.extend(scratch::settings(setup.data));
+        all.extend(temp_server::settings(setup.data));
     }
     all
 }
@@ -58,7 +58,7 @@ pub(super) async fn hand_over(setup: &RecoverySetup<'_>, account: &Account) -> R
         let (user, repository) = (account.name(), &setup.config.name);
         eprintln!("copying WAL into \"{data}\": user \"{user}\" cannot read repository \"{repository}\"");
     }
-    let copied = setup.hand_over().await.map_err(refused)?;
+    let copied = setup.hand_over().await.map_err(repository_failure)?;
     if copies {
         eprintln!("copied {copied} WAL segments");
     }

@@ -1,7 +1,7 @@
 //! Extracts tables or a database from a temporary point-in-time restore (`pgctl restore --scratch`).
 
 use super::Args;
-use super::scratch::{PORT, Scratch};
+use super::temp_server::{PORT, TempServer};
 use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
@@ -16,7 +16,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 #[derive(Serialize)]
-struct Done {
+struct ExtractOutput {
     database: String,
     tables: Vec<String>,
     /// The file that was written, or empty.
@@ -25,23 +25,23 @@ struct Done {
     report: Report,
 }
 
-pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(), Failure> {
-    let (database, tables) = what(args)?;
+pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Result<(), Failure> {
+    let (database, tables) = selection(args)?;
     // Create the output file first, so that a bad path fails before the long restore.
     let file = match &args.dump {
         Some(path) => Some((path, NewFile::create(path, 0o600)?)),
         None => None,
     };
-    let scratch = Scratch::restore(args, below).await?;
+    let temp_server = TempServer::restore(args, parent_dir).await?;
     eprintln!("extracting data with pg_dump");
-    let source = Source::new(&scratch, &database);
+    let source = Source::new(&temp_server, &database);
     let mut report = Report::default();
     if tables.is_empty() {
         output::warn_unlogged("the restore");
     }
     let file = match (&args.dbname, file) {
         (Some(target), _) if tables.is_empty() => {
-            load(&scratch, source.custom_dump(&[]), target, args)?;
+            load(&temp_server, source.custom_dump(&[]), target, args)?;
             String::new()
         }
         (Some(target), _) => {
@@ -60,7 +60,7 @@ pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(),
         (None, None) => return Err(Failure::usage("either --dbname or --dump is required")),
     };
     if format == Format::Json {
-        return output::json(&Done {
+        return output::json(&ExtractOutput {
             database,
             tables,
             file,
@@ -77,28 +77,28 @@ pub(super) async fn run(format: Format, args: &Args, below: &Path) -> Result<(),
 
 /// A database of the temporary server.
 struct Source<'a> {
-    scratch: &'a Scratch,
+    temp_server: &'a TempServer,
     psql: Psql,
 }
 
 impl<'a> Source<'a> {
-    fn new(scratch: &'a Scratch, database: &str) -> Source<'a> {
+    fn new(temp_server: &'a TempServer, database: &str) -> Source<'a> {
         let connection = format!(
             "host={} port={PORT} user={} dbname={}",
-            pg_quote::conninfo_value(&scratch.socket_dir().to_string_lossy()),
-            pg_quote::conninfo_value(scratch.postgres.superuser()),
+            pg_quote::conninfo_value(&temp_server.socket_dir().to_string_lossy()),
+            pg_quote::conninfo_value(temp_server.postgres.superuser()),
             pg_quote::conninfo_value(database)
         );
         let psql = Psql {
-            program: scratch.program("psql"),
+            program: temp_server.program("psql"),
             connection,
             default_role: None,
         };
-        Source { scratch, psql }
+        Source { temp_server, psql }
     }
 
     fn pg_dump(&self, relations: &[&Entry]) -> Command {
-        let mut command = pg_tools::command(&self.scratch.program("pg_dump"));
+        let mut command = pg_tools::command(&self.temp_server.program("pg_dump"));
         command
             .args(["--no-password", "--strict-names"])
             .arg(format!("--dbname={}", self.psql.connection))
@@ -119,14 +119,14 @@ impl<'a> Source<'a> {
         let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
         Archive::in_file(
             file,
-            self.scratch.program("pg_restore"),
-            self.scratch.socket_dir(),
+            self.temp_server.program("pg_restore"),
+            self.temp_server.socket_dir(),
         )
     }
 
     /// Dumps the definitions of the relations that match `patterns`, or of the whole database.
     fn definitions(&self, name: &str, patterns: &[String]) -> Result<Archive, Failure> {
-        let path = self.scratch.socket_dir().join(name);
+        let path = self.temp_server.socket_dir().join(name);
         let file = os_account::create(&path).map_err(|error| {
             Failure::local(format!("could not create file \"{}\": {error}", path.display()))
         })?;
@@ -152,7 +152,7 @@ impl<'a> Source<'a> {
                     message: format!(
                         "cannot extract \"{pattern}\": it belongs to an extension or to the system"
                     ),
-                    next: "Restore the backup with --into, and copy the rows from that server.".to_owned(),
+                    hint: "Restore the backup with --into, and copy the rows from that server.".to_owned(),
                 });
             }
         }
@@ -164,7 +164,7 @@ impl<'a> Source<'a> {
         let target = Psql {
             program: self.psql.program.clone(),
             connection: target.to_owned(),
-            default_role: self.scratch.postgres.default_role(&self.psql.program, target),
+            default_role: self.temp_server.postgres.default_role(&self.psql.program, target),
         };
         let rows = Rows::Server {
             psql: &self.psql,
@@ -243,7 +243,7 @@ fn table_option(relation: &Entry) -> OsString {
 }
 
 /// Returns the database and its selected tables. An empty list selects the whole database.
-fn what(args: &Args) -> Result<(String, Vec<String>), Failure> {
+fn selection(args: &Args) -> Result<(String, Vec<String>), Failure> {
     if let Some(database) = &args.database {
         return Ok((database.clone(), args.table.clone()));
     }
@@ -294,22 +294,22 @@ fn database_of(table: &str) -> Option<(String, &str)> {
     }
 }
 
-fn load(scratch: &Scratch, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {
+fn load(temp_server: &TempServer, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {
     let failed = |program: &'static str| {
         move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
     };
     let mut dumping = dump.stdout(Stdio::piped()).spawn().map_err(failed("pg_dump"))?;
-    let made = dumping
+    let dump_output = dumping
         .stdout
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
-    let mut load = pg_tools::command(&scratch.program("pg_restore"));
+    let mut load = pg_tools::command(&temp_server.program("pg_restore"));
     load.args(["--exit-on-error", "--single-transaction", "--no-password"]);
-    load.envs(scratch.postgres.default_role(&scratch.program("psql"), target));
+    load.envs(temp_server.postgres.default_role(&temp_server.program("psql"), target));
     if args.clean {
         load.args(["--clean", "--if-exists"]);
     }
-    let loaded = load.arg(format!("--dbname={target}")).stdin(made).status();
+    let loaded = load.arg(format!("--dbname={target}")).stdin(dump_output).status();
     let dumped = dumping.wait();
     // Report pg_restore's failure first, because its exit also makes pg_dump fail.
     succeeded("pg_restore", loaded)?;
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_names_of_databases_are_read_as_sql_writes_them() {
+    fn parses_quoted_database_names() {
         for (table, database, rest) in [
             ("shop.public.orders", "shop", "public.orders"),
             ("my shop.public.orders", "my shop", "public.orders"),

@@ -1,9 +1,9 @@
 //! Chooses the tablespace locations for a restore, and checks the free disk space.
 
-use super::{Args, Planned};
+use super::{Args, PreparedPlan};
 use crate::failure::Failure;
 use crate::output::bytes;
-use repository::{Forecast, Placed, Plan, Remap, Room, check_places, room};
+use repository::{RestoreEstimate, TablespaceMapping, RestorePlan, TablespaceRemap, FileSystemSpace, check_places, required_space};
 use serde::Serialize;
 use std::path::Path;
 
@@ -11,62 +11,62 @@ use std::path::Path;
 #[derive(Serialize)]
 pub(super) struct Preview {
     #[serde(flatten)]
-    pub plan: Plan,
-    pub forecast: Forecast,
+    pub plan: RestorePlan,
+    pub forecast: RestoreEstimate,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tablespaces: Vec<Placed>,
+    pub tablespaces: Vec<TablespaceMapping>,
     /// The required and free space on each file system. Empty without a destination directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub rooms: Vec<Room>,
+    pub rooms: Vec<FileSystemSpace>,
 }
 
-fn refused(id: &str, message: String, next: &str) -> Failure {
+fn refused(id: &str, message: String, hint: &str) -> Failure {
     Failure::Refused {
         id: id.to_owned(),
         message,
-        next: next.to_owned(),
+        hint: hint.to_owned(),
     }
 }
 
 /// Maps each tablespace to its original location, or to the one given with `--tablespace-map`.
-pub(super) fn place(args: &Args, planned: &Planned) -> Result<Vec<Placed>, Failure> {
-    repository::place(&planned.sizes.1, &args.tablespace_map).map_err(|why| {
+pub(super) fn map_locations(args: &Args, planned: &PreparedPlan) -> Result<Vec<TablespaceMapping>, Failure> {
+    repository::map_tablespaces(&planned.sizes.1, &args.tablespace_map).map_err(|reason| {
         refused(
             "no-place",
-            why,
+            reason,
             "Run `pgctl restore --preview` to list the backup's tablespaces.",
         )
     })
 }
 
-/// Maps all tablespaces to subdirectories of `folder`.
-pub(super) fn below(folder: &Path, planned: &Planned) -> Result<Vec<Placed>, Failure> {
+/// Maps all tablespaces to subdirectories of `dir`.
+pub(super) fn map_under(dir: &Path, planned: &PreparedPlan) -> Result<Vec<TablespaceMapping>, Failure> {
     let spaces = &planned.sizes.1;
-    let remaps: Vec<Remap> = spaces
+    let remaps: Vec<TablespaceRemap> = spaces
         .iter()
-        .map(|space| Remap::of(&space.location, &folder.join(space.oid.to_string())))
+        .map(|space| TablespaceRemap::new(&space.location, &dir.join(space.oid.to_string())))
         .collect();
-    repository::place(spaces, &remaps)
-        .map_err(|why| refused("no-place", why, "Choose a shorter path for --scratch."))
+    repository::map_tablespaces(spaces, &remaps)
+        .map_err(|reason| refused("no-place", reason, "Choose a shorter path for --scratch."))
 }
 
 /// Checks before anything is written that the target locations are usable and that each file system has enough space.
-pub(super) fn check(args: &Args, into: &Path, planned: &Planned, places: &[Placed]) -> Result<(), Failure> {
+pub(super) fn check(args: &Args, into: &Path, planned: &PreparedPlan, places: &[TablespaceMapping]) -> Result<(), Failure> {
     if super::is_over_existing(args, into) {
         reject_foreign(args, into, places)?;
         // The existing files count as free space. The restore itself checks the tablespace locations.
         return Ok(());
     }
-    check_places(into, places).map_err(|why| {
+    check_places(into, places).map_err(|reason| {
         refused(
             "no-place",
-            why,
+            reason,
             "Check the locations with `pgctl restore --preview`, and change them with --tablespace-map.",
         )
     })?;
-    for room in rooms(Some(into), planned, places)? {
-        if room.free_bytes < room.needed_bytes {
-            let places: Vec<String> = room
+    for space in disk_space(Some(into), planned, places)? {
+        if space.free_bytes < space.needed_bytes {
+            let places: Vec<String> = space
                 .places
                 .iter()
                 .map(|path| path.display().to_string())
@@ -76,8 +76,8 @@ pub(super) fn check(args: &Args, into: &Path, planned: &Planned, places: &[Place
                 format!(
                     "not enough disk space for {}: {} free, at least {} required",
                     places.join(", "),
-                    bytes(room.free_bytes),
-                    bytes(room.needed_bytes)
+                    bytes(space.free_bytes),
+                    bytes(space.needed_bytes)
                 ),
                 "Free disk space, or choose other directories with --into and --tablespace-map.",
             ));
@@ -87,7 +87,7 @@ pub(super) fn check(args: &Args, into: &Path, planned: &Planned, places: &[Place
 }
 
 /// A data directory that was copied or renamed still links to the tablespaces of the original.
-fn reject_foreign(args: &Args, into: &Path, places: &[Placed]) -> Result<(), Failure> {
+fn reject_foreign(args: &Args, into: &Path, mappings: &[TablespaceMapping]) -> Result<(), Failure> {
     let own_file = into.canonicalize().unwrap_or_default().join("pg_hba.conf");
     let setting = format!(
         "hba_file = {}",
@@ -99,19 +99,19 @@ fn reject_foreign(args: &Args, into: &Path, places: &[Placed]) -> Result<(), Fai
         || ["pgctl.conf", "postgresql.auto.conf"]
             .into_iter()
             .any(has_setting);
-    let is_mapped = |place: &Placed| args.tablespace_map.iter().any(|remap| remap.target() == place.to);
-    let is_used = |place: &Placed| std::fs::read_dir(&place.to).is_ok_and(|mut files| files.next().is_some());
-    match places
+    let is_mapped = |mapping: &TablespaceMapping| args.tablespace_map.iter().any(|remap| remap.target() == mapping.to);
+    let is_used = |mapping: &TablespaceMapping| std::fs::read_dir(&mapping.to).is_ok_and(|mut files| files.next().is_some());
+    match mappings
         .iter()
-        .find(|place| !is_original && !is_mapped(place) && is_used(place))
+        .find(|mapping| !is_original && !is_mapped(mapping) && is_used(mapping))
     {
         None => Ok(()),
-        Some(place) => Err(refused(
+        Some(mapping) => Err(refused(
             "no-place",
             format!(
                 "tablespace {} at \"{}\" may belong to another data directory",
-                place.oid,
-                place.to.display()
+                mapping.oid,
+                mapping.to.display()
             ),
             "Specify its location with --tablespace-map, either this one to overwrite it or another.",
         )),
@@ -119,40 +119,40 @@ fn reject_foreign(args: &Args, into: &Path, places: &[Placed]) -> Result<(), Fai
 }
 
 /// Returns the required and free space on each file system, or nothing if there is no destination.
-pub(super) fn rooms(into: Option<&Path>, planned: &Planned, places: &[Placed]) -> Result<Vec<Room>, Failure> {
+pub(super) fn disk_space(into: Option<&Path>, planned: &PreparedPlan, mappings: &[TablespaceMapping]) -> Result<Vec<FileSystemSpace>, Failure> {
     let Some(into) = into else {
         return Ok(Vec::new());
     };
-    room(into, planned.sizes.0, places).map_err(Failure::local)
+    required_space(into, planned.sizes.0, mappings).map_err(Failure::local)
 }
 
-pub(super) fn describe(places: &[Placed]) -> impl Iterator<Item = String> {
-    places.iter().map(|place| {
-        let to = match place.from == place.to {
+pub(super) fn describe(mappings: &[TablespaceMapping]) -> impl Iterator<Item = String> {
+    mappings.iter().map(|mapping| {
+        let to = match mapping.from == mapping.to {
             true => String::new(),
-            false => format!(", relocated to {}", place.to.display()),
+            false => format!(", relocated to {}", mapping.to.display()),
         };
         format!(
             "tablespace {} at {}, {}{to}",
-            place.oid,
-            place.from.display(),
-            bytes(place.bytes)
+            mapping.oid,
+            mapping.from.display(),
+            bytes(mapping.bytes)
         )
     })
 }
 
-pub(super) fn describe_rooms(rooms: &[Room]) -> impl Iterator<Item = String> {
-    rooms.iter().map(|room| {
-        let places: Vec<String> = room
+pub(super) fn describe_disk_space(spaces: &[FileSystemSpace]) -> impl Iterator<Item = String> {
+    spaces.iter().map(|space| {
+        let paths: Vec<String> = space
             .places
             .iter()
             .map(|path| path.display().to_string())
             .collect();
         format!(
             "space     at least {} required, {} free: {}",
-            bytes(room.needed_bytes),
-            bytes(room.free_bytes),
-            places.join(", ")
+            bytes(space.needed_bytes),
+            bytes(space.free_bytes),
+            paths.join(", ")
         )
     })
 }

@@ -1,9 +1,9 @@
 //! Checks that a new node has the key of each encrypted repository.
 
-use super::{machine, refused};
+use super::{machine, setup_error};
 use crate::failure::Failure;
-use crate::output::plain;
-use repository::{Error, KeyProblem, Line, Repository, RepositoryConfig, Secret};
+use crate::output::escape_control;
+use repository::{Error, KeyProblem, IncarnationKey, Repository, RepositoryConfig, Secret};
 use std::path::{Path, PathBuf};
 
 pub(super) const OPTION: &str = "--repository-key-file";
@@ -15,7 +15,7 @@ pub(super) fn key_file(path: &Path) -> Result<PathBuf, Failure> {
         Ok(_) => "expected 64 hexadecimal digits".to_owned(),
         Err(error) => error.to_string(),
     };
-    Err(refused(
+    Err(setup_error(
         format!(
             "could not read the repository key from \"{}\": {why}",
             path.display()
@@ -25,13 +25,13 @@ pub(super) fn key_file(path: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// Fails if the agent would be rejected because of its key. The agent itself waits for an unavailable repository.
-pub(super) async fn check(repositories: &[RepositoryConfig], line: &Line) -> Result<(), Failure> {
+pub(super) async fn check(repositories: &[RepositoryConfig], line: &IncarnationKey) -> Result<(), Failure> {
     for config in repositories {
         let name = &config.name;
         let checked = async { Repository::open(config).await?.check_key(line).await };
         let message = match checked.await {
             // The first agent initializes a new repository.
-            Ok(()) | Err(Error::NotThisOne { .. }) => continue,
+            Ok(()) | Err(Error::WrongRepository { .. }) => continue,
             Err(Error::KeyRejected { problem, .. }) => match problem {
                 KeyProblem::Missing => {
                     format!("repository \"{name}\" is encrypted, but this node has no key")
@@ -45,12 +45,12 @@ pub(super) async fn check(repositories: &[RepositoryConfig], line: &Line) -> Res
             Err(error) => {
                 eprintln!(
                     "could not check the encryption key: {}",
-                    plain(&error.to_string())
+                    escape_control(&error.to_string())
                 );
                 continue;
             }
         };
-        return Err(refused(
+        return Err(setup_error(
             message,
             &format!(
                 "Copy the key file from a node that has it, and specify it with {OPTION}, or as key_file in an \
@@ -79,12 +79,12 @@ mod tests {
         };
         assert!(with_key("no").is_err());
         let (current, wrong) = (with_key("0f").expect("valid"), with_key("1f").expect("valid"));
-        let line = Line::of_parts("main", "7");
+        let line = IncarnationKey::from_parts("main", "7");
         let accepts =
             async |config: &RepositoryConfig| check(std::slice::from_ref(config), &line).await.is_ok();
         assert!(accepts(&keyless).await);
         let repository = Repository::open_to_write(&current, None).await.expect("opens");
-        repository.for_wal(&line).await.expect("records the key");
+        repository.with_wal_data_key(&line).await.expect("records the key");
         assert!(accepts(&current).await && !accepts(&keyless).await && !accepts(&wrong).await);
     }
 }

@@ -1,6 +1,6 @@
 //! Detects this machine's name, address, PostgreSQL binaries and existing data.
 
-use super::{NodeOptions, refused, service};
+use super::{NodeOptions, setup_error, service};
 use crate::failure::Failure;
 use crate::pg_tools::major_version;
 use agent_core::pg::SUPPORTED_VERSIONS;
@@ -45,19 +45,19 @@ pub(super) fn address(options: &NodeOptions, member: Option<&str>) -> Result<IpA
         })
     };
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let own = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
-    let own: Vec<IpAddr> = own
+    let local_ips = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
+    let local_ips: Vec<IpAddr> = local_ips
         .filter(|ip| !ip.is_loopback() && !ip.is_link_local())
         .map(IpAddr::from)
         .collect();
-    let detected = match (member, own.as_slice()) {
+    let detected = match (member, local_ips.as_slice()) {
         (Some(member), _) => source_for(member),
         (None, [only]) => Some(*only),
         (None, _) => source_for("192.0.2.1:9"),
     };
     options.address.or(detected).ok_or_else(|| {
-        refused(
-            format!("could not choose an address among {own:?}"),
+        setup_error(
+            format!("could not choose an address among {local_ips:?}"),
             "Specify it with --address.",
         )
     })
@@ -84,7 +84,7 @@ pub(super) fn server(
     };
     let account = account.ok().flatten();
     let account = account.ok_or_else(|| {
-        refused(
+        setup_error(
             "user \"postgres\" does not exist".to_owned(),
             "Install PostgreSQL first.",
         )
@@ -98,32 +98,32 @@ pub(super) fn server(
             .as_ref()
             .unwrap_or(&account.dir.join(cluster_name)),
     )?;
-    let of_data = existing_version(&data_dir, cluster)?;
-    let of_cluster = cluster.and_then(|cluster| {
+    let data_version = existing_version(&data_dir, cluster)?;
+    let cluster_version = cluster.and_then(|cluster| {
         cluster
             .members
             .iter()
             .map(|member| member.version_num / 10_000)
             .max()
     });
-    let is_running = of_data.is_some() && is_running(&data_dir);
+    let is_running = data_version.is_some() && is_running(&data_dir);
     if is_running && !data_dir.join("postgresql.conf").exists() {
         let message = format!(
             "the server in \"{}\" is running, with its configuration in another directory",
             data_dir.display()
         );
-        return Err(refused(
+        return Err(setup_error(
             message,
             "Stop it with \"sudo systemctl disable --now postgresql\", and repeat the command.",
         ));
     }
-    if of_data.is_some() {
+    if data_version.is_some() {
         service::check_no_other_unit()?;
     }
-    let adopted_port = of_data.map(|major| configured_port(&data_dir, major));
+    let adopted_port = data_version.map(|major| configured_port(&data_dir, major));
     let bin_dir = binaries(
         options.bin_dir.as_deref(),
-        of_data.or(of_cluster.filter(|major| *major > 0)),
+        data_version.or(cluster_version.filter(|major| *major > 0)),
     )?;
     Ok(Server {
         account,
@@ -142,9 +142,9 @@ pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
 /// Returns the major version of the data directory that the node would adopt, or `None` if it is empty or missing. Any
 /// other content is an error.
 fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option<u32>, Failure> {
-    let unusable = |why: &str| {
-        let message = format!("cannot use directory \"{}\": {why}", data_dir.display());
-        refused(
+    let unusable = |reason: &str| {
+        let message = format!("cannot use directory \"{}\": {reason}", data_dir.display());
+        setup_error(
             message,
             "Nothing was changed. Move it away, or choose another one with --data-dir.",
         )
@@ -210,7 +210,7 @@ fn is_running(data_dir: &Path) -> bool {
 }
 
 fn binaries(given: Option<&Path>, required: Option<u32>) -> Result<PathBuf, Failure> {
-    let below = |parent: &str, prefix: &'static str| {
+    let bin_dirs_under = |parent: &str, prefix: &'static str| {
         let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
         entries
             .filter(move |entry| entry.file_name().to_string_lossy().starts_with(prefix))
@@ -222,9 +222,9 @@ fn binaries(given: Option<&Path>, required: Option<u32>) -> Result<PathBuf, Fail
         Some(given) => vec![absolute(given)?],
         None => in_path
             .into_iter()
-            .chain(below("/usr/local", "pgsql"))
-            .chain(below("/usr", "pgsql-"))
-            .chain(below("/usr/lib/postgresql", ""))
+            .chain(bin_dirs_under("/usr/local", "pgsql"))
+            .chain(bin_dirs_under("/usr", "pgsql-"))
+            .chain(bin_dirs_under("/usr/lib/postgresql", ""))
             .collect(),
     };
     let installed: Vec<(u32, PathBuf)> = candidates
@@ -248,7 +248,7 @@ fn binaries(given: Option<&Path>, required: Option<u32>) -> Result<PathBuf, Fail
             Some(major) => format!("PostgreSQL {major} is required, but the versions found are {found:?}"),
             None => format!("PostgreSQL {supported} is required, but the versions found are {found:?}"),
         };
-        refused(
+        setup_error(
             message,
             "Install the PostgreSQL server package, or specify its binaries with --bin-dir.",
         )

@@ -1,7 +1,7 @@
 //! Checks that a new node's ports are free, and that it and the members reach each other.
 
 use super::node_file::NodeFile;
-use super::refused;
+use super::setup_error;
 use crate::failure::Failure;
 use crate::session::{Client, Intent, Session};
 use proto::control::{CheckReachabilityRequest, Cluster};
@@ -9,7 +9,7 @@ use proto::reachability;
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
-const CHECK_WITHIN: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Checks the ports of a new node. Without `cluster`, it checks only that the node can reach itself.
 pub(super) async fn check_ports(
@@ -18,13 +18,13 @@ pub(super) async fn check_ports(
 ) -> Result<(), Failure> {
     let peer = file.peer()?;
     let unusable = |address: &str, error: std::io::Error| {
-        let next = match error.kind() {
+        let hint = match error.kind() {
             std::io::ErrorKind::AddrInUse => {
                 "Stop the program that uses the port, or choose another port. To adopt a PostgreSQL server, specify its --data-dir."
             }
             _ => "Specify an address of this machine with --address.",
         };
-        refused(format!("could not listen on {address}: {error}"), next)
+        setup_error(format!("could not listen on {address}: {error}"), hint)
     };
     let postgres = file.postgres_address().filter(|_| !file.adopts_running_server());
     let mut listeners = Vec::new();
@@ -62,7 +62,7 @@ pub(super) async fn check_ports(
             }
         }
     };
-    let own = CheckReachabilityRequest {
+    let own_ports = CheckReachabilityRequest {
         tcp: [Some(peer), postgres]
             .into_iter()
             .flatten()
@@ -71,45 +71,45 @@ pub(super) async fn check_ports(
         udp: peer.to_owned(),
     };
     let failures = tokio::select! {
-        failures = unreachable(own, cluster) => failures?,
+        failures = reachability_failures(own_ports, cluster) => failures?,
         () = answer => Vec::new(),
     };
     match failures.is_empty() {
         true => Ok(()),
-        false => Err(refused(
+        false => Err(setup_error(
             format!("the nodes cannot reach each other: {}", failures.join("; ")),
             "Open the agent's port (TCP and UDP) and PostgreSQL's port between all nodes, and repeat the command.",
         )),
     }
 }
 
-async fn unreachable(
-    own: CheckReachabilityRequest,
+async fn reachability_failures(
+    own_ports: CheckReachabilityRequest,
     cluster: Option<(&Session, &Cluster)>,
 ) -> Result<Vec<String>, Failure> {
     let Some((session, cluster)) = cluster else {
-        return from_here(own).await;
+        return check_outbound(own_ports).await;
     };
     let mut failures = Vec::new();
     let running = cluster
         .members
         .iter()
         .filter(|member| !["silent", "unknown"].contains(&member.state.as_str()));
-    for member in running.filter(|member| member.peer != own.udp) {
-        let serves = !member.postgres.is_empty() && member.holder && own.tcp.len() > 1;
+    for member in running.filter(|member| member.peer != own_ports.udp) {
+        let check_postgres = !member.postgres.is_empty() && member.holder && own_ports.tcp.len() > 1;
         let tcp = std::iter::once(member.peer.clone())
-            .chain(serves.then(|| member.postgres.clone()))
+            .chain(check_postgres.then(|| member.postgres.clone()))
             .collect();
-        let outbound = from_here(CheckReachabilityRequest {
+        let outbound = check_outbound(CheckReachabilityRequest {
             tcp,
             udp: member.peer.clone(),
         })
         .await?;
         if outbound.is_empty() {
-            let ask = async |mut client: Client| client.check_reachability(own.clone()).await;
+            let rpc = async |mut client: Client| client.check_reachability(own_ports.clone()).await;
             let inbound = session
-                .only_with(member.peer.clone(), CHECK_WITHIN)
-                .call(Intent::Read, ask)
+                .for_endpoint(member.peer.clone(), CHECK_TIMEOUT)
+                .call(Intent::Read, rpc)
                 .await?;
             failures.extend(
                 inbound
@@ -123,7 +123,7 @@ async fn unreachable(
     Ok(failures)
 }
 
-async fn from_here(ports: CheckReachabilityRequest) -> Result<Vec<String>, Failure> {
+async fn check_outbound(ports: CheckReachabilityRequest) -> Result<Vec<String>, Failure> {
     let failures = tokio::task::spawn_blocking(move || reachability::check(&ports.tcp, &ports.udp)).await;
     let failures = failures.map_err(|error| Failure::local(error.to_string()))?;
     Ok(failures

@@ -1,6 +1,6 @@
 //! Builds and writes `node.toml`.
 
-use super::{NodeOptions, encryption, machine, private_file, refused, service};
+use super::{NodeOptions, encryption, machine, private_file, setup_error, service};
 use crate::failure::Failure;
 use crate::local_node::{self, text};
 use crate::pg_tools::PostgresSection;
@@ -27,14 +27,14 @@ pub(super) struct NodeFile {
     table: Table,
     /// Whether pgctl may rewrite the file. A file with an operator's comments is never rewritten, because they would be
     /// lost.
-    is_ours: bool,
+    is_generated: bool,
 }
 
 pub(super) fn secret_file(config: &Path) -> PathBuf {
     std::path::absolute(config.with_file_name("cluster.key")).unwrap_or_default()
 }
 
-fn shown(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.display().to_string()
 }
 
@@ -55,7 +55,7 @@ impl NodeFile {
         let file = NodeFile {
             path: path.to_owned(),
             table: local_node::read(path)?,
-            is_ours: content.is_ok_and(|text| {
+            is_generated: content.is_ok_and(|text| {
                 text.strip_prefix(HEADER)
                     .is_some_and(|rest| !rest.replace(local_node::NO_HBA_ENTRY, "").contains('#'))
             }),
@@ -67,7 +67,7 @@ impl NodeFile {
             path.as_deref()
                 .and_then(|path| machine::absolute(path).ok())
                 .as_deref()
-                .map(shown)
+                .map(path_string)
         };
         let list = |key| {
             file.table
@@ -151,7 +151,7 @@ impl NodeFile {
             .find(|(option, given, written)| given.is_some() && given != written && !is_ignored(option))
         {
             None => Ok(Some(file)),
-            Some((option, ..)) => Err(refused(
+            Some((option, ..)) => Err(setup_error(
                 format!(
                     "this node is already set up, and {option} differs from \"{}\"",
                     path.display()
@@ -182,15 +182,15 @@ impl NodeFile {
                 "state directory \"{}\" belongs to an earlier node",
                 state_dir.display()
             );
-            return Err(refused(
+            return Err(setup_error(
                 message,
                 "Restore that node's node.toml, or move the directory away.",
             ));
         }
         let (peer, http) = (address(options.peer_port, 7432), address(options.http_port, 8008));
         let (state, secret, own_name, own_peer) = (
-            shown(&state_dir),
-            shown(&secret_file(path)),
+            path_string(&state_dir),
+            path_string(&secret_file(path)),
             name.clone(),
             peer.clone(),
         );
@@ -219,8 +219,8 @@ impl NodeFile {
             let any = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
             let (listen, advertise) = (format!("{any}:{port}"), SocketAddr::new(ip, port).to_string());
             let (data_dir, bin_dir, user) = (
-                shown(&server.data_dir),
-                shown(&server.bin_dir),
+                path_string(&server.data_dir),
+                path_string(&server.bin_dir),
                 server.account.name,
             );
             let mut hba: Vec<String> = options.allow.iter().map(|network| hba_entry(network)).collect();
@@ -248,7 +248,7 @@ impl NodeFile {
                 service::check_archive_command()?;
                 let mut entry = repository(location.trim_end_matches('/'))?;
                 if let Some(path) = &options.repository_key_file {
-                    entry.insert("key_file".to_owned(), shown(&encryption::key_file(path)?).into());
+                    entry.insert("key_file".to_owned(), path_string(&encryption::key_file(path)?).into());
                 }
                 let repositories = vec![entry];
                 table.extend(toml! { archive = { repositories = repositories } });
@@ -257,7 +257,7 @@ impl NodeFile {
         Ok(NodeFile {
             path: path.to_owned(),
             table,
-            is_ours: true,
+            is_generated: true,
         })
     }
 
@@ -380,18 +380,18 @@ impl NodeFile {
     }
 
     pub(super) fn check_belongs_to(&self, cluster: &Cluster) -> Result<(), Failure> {
-        let (name, peer, own) = (self.name()?, self.peer()?, self.required("cluster", "name")?);
+        let (name, peer, configured_cluster) = (self.name()?, self.peer()?, self.required("cluster", "name")?);
         let is_listed = cluster.members.iter().any(|member| member.name == name);
-        let is_founder = self
+        let is_first_node = self
             .table
             .get("cluster")
             .and_then(|it| it.get("members")?.as_array())
             .is_some_and(|it| it.len() == 1);
         let has_state =
             std::fs::read_dir(self.required("node", "state_dir")?).is_ok_and(|mut it| it.next().is_some());
-        if own != cluster.name || (is_founder && has_state && !is_listed) {
-            let message = format!("this node is already set up for another cluster, named \"{own}\"");
-            return Err(refused(
+        if configured_cluster != cluster.name || (is_first_node && has_state && !is_listed) {
+            let message = format!("this node is already set up for another cluster, named \"{configured_cluster}\"");
+            return Err(setup_error(
                 message,
                 "Stop its agent, and move node.toml and its directories away.",
             ));
@@ -402,7 +402,7 @@ impl NodeFile {
             .find(|member| (member.name == name) != (member.peer == peer))
         {
             None => Ok(()),
-            Some(other) => Err(refused(
+            Some(other) => Err(setup_error(
                 format!(
                     "the cluster already has node \"{}\" at {}",
                     other.name, other.peer
@@ -420,8 +420,8 @@ impl NodeFile {
 
     /// Lists the current members, through which the agent finds the cluster.
     pub(super) fn list_members(&mut self, cluster: &Cluster) -> Result<(), Failure> {
-        let own = (self.name()?, self.peer()?, self.is_witness());
-        let others = cluster.members.iter().filter(|member| member.name != own.0);
+        let this_node = (self.name()?, self.peer()?, self.is_witness());
+        let others = cluster.members.iter().filter(|member| member.name != this_node.0);
         let others = others.map(|member| {
             (
                 member.name.as_str(),
@@ -431,7 +431,7 @@ impl NodeFile {
         });
         let entry =
             |(name, peer, witness): (&str, &str, bool)| toml! { name = name peer = peer witness = witness };
-        let members: Vec<Table> = others.chain([own]).map(entry).collect();
+        let members: Vec<Table> = others.chain([this_node]).map(entry).collect();
         self.set("members", members.into());
         self.set("join_only", true.into());
         Ok(())
@@ -445,7 +445,7 @@ impl NodeFile {
     /// Replaces the file, if the agent accepts the new content.
     pub(super) fn install(&self) -> Result<(), Failure> {
         let content = format!("{HEADER}{}", self.table);
-        if !self.is_ours || limits::read_to_string(&self.path).is_ok_and(|text| text == content) {
+        if !self.is_generated || limits::read_to_string(&self.path).is_ok_and(|text| text == content) {
             return Ok(());
         }
         let draft = self.path.with_extension(format!("new-{}", std::process::id()));
@@ -473,7 +473,7 @@ fn repository(location: &str) -> Result<Table, Failure> {
         if !Path::new(location).is_absolute() || !Path::new(location).is_dir() {
             let message =
                 format!("repository \"{location}\" is neither an existing directory nor an s3:// location");
-            return Err(refused(
+            return Err(setup_error(
                 message,
                 "Mount the shared directory on every node, and specify its absolute path.",
             ));
@@ -483,7 +483,7 @@ fn repository(location: &str) -> Result<Table, Failure> {
     let (bucket, prefix) = bucket.split_once('/').unwrap_or((bucket, ""));
     let mut s3 = toml! { bucket = bucket prefix = prefix };
     if std::env::var_os("AWS_REGION").is_none() {
-        return Err(refused(
+        return Err(setup_error(
             "an s3:// repository needs the environment variable AWS_REGION".to_owned(),
             "Set the same AWS_* variables on every node, and pass them on with \"sudo --preserve-env\".",
         ));

@@ -1,6 +1,6 @@
 //! Runs the agent's configuration check, and starts its systemd service.
 
-use super::{Options, machine, refused};
+use super::{Options, machine, setup_error};
 use crate::failure::Failure;
 use crate::local_node::DEFAULT_CONFIG;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ fn program(name: &str) -> Result<PathBuf, Failure> {
         .with_file_name(name);
     match path.is_file() {
         true => Ok(path),
-        false => Err(refused(
+        false => Err(setup_error(
             format!("program \"{}\" is missing", path.display()),
             "Install pgctl, pgctl-agent and pgctl-wal together.",
         )),
@@ -42,7 +42,7 @@ pub(super) fn check_config(file: &Path) -> Result<(), Failure> {
         .arg("--config")
         .arg(file))
     .map_err(|why| {
-        refused(
+        setup_error(
             format!("the agent rejects the configuration: {why}"),
             "Correct the options. Nothing was changed.",
         )
@@ -54,7 +54,7 @@ pub(super) fn check_archive_command() -> Result<(), Failure> {
     let helper = program("pgctl-wal")?;
     os_account::open(&helper).map(drop).map_err(|error| {
         let message = format!("the server's user cannot run \"{}\": {error}", helper.display());
-        refused(
+        setup_error(
             message,
             "Install the programs in /usr/local/bin, as with \"cargo install --root /usr/local\".",
         )
@@ -79,7 +79,7 @@ pub(super) fn check_no_other_unit() -> Result<(), Failure> {
         .map_err(|error| Failure::local(format!("could not run systemctl: {error}")))?;
     match String::from_utf8_lossy(&listed.stdout).split_whitespace().next() {
         None => Ok(()),
-        Some(unit) => Err(refused(
+        Some(unit) => Err(setup_error(
             format!("unit {unit} could start this server at boot, but only the agent may start it"),
             &format!("Run \"sudo systemctl disable {unit}\", and repeat the command."),
         )),
@@ -102,7 +102,7 @@ pub(super) fn start(options: &Options) -> Result<bool, Failure> {
     }
     let systemctl = |arguments: &[&str]| run(Command::new("systemctl").args(arguments));
     let failed = |why: String| {
-        refused(
+        setup_error(
             format!("could not start the service: {why}"),
             "See \"sudo pgctl logs --agent\", then repeat the command.",
         )

@@ -9,7 +9,7 @@ const VALID_FOR: Duration = Duration::from_secs(3600);
 
 pub(super) fn issue(secret_file: &Path) -> Result<String, Failure> {
     let until = UNIX_EPOCH + Duration::from_millis(crate::wall_time::now_ms().unsigned_abs()) + VALID_FOR;
-    let credential = trust::grant(secret_file, trust::ANY_NODE, Role::Joiner, until);
+    let credential = trust::issue_credential(secret_file, trust::ANY_NODE, Role::Joiner, until);
     let credential = credential.map_err(|error| Failure::local(error.to_string()))?;
     let blocks = credential.split("-----").skip(2).step_by(4);
     Ok(blocks

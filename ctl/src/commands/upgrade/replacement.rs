@@ -1,6 +1,6 @@
 //! Waits while the nodes of a finished upgrade move to the original ports.
 
-use crate::output::plain;
+use crate::output::escape_control;
 use crate::session::Session;
 use proto::control::Cluster;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(20);
 const SETTLE_WITHIN: Duration = Duration::from_secs(30);
 
 /// Returns the nodes of `old` that have not yet moved to their original addresses in the new cluster.
-fn waiting<'a>(old: &'a Cluster, now: Option<&Cluster>) -> Vec<&'a str> {
+fn pending_nodes<'a>(old: &'a Cluster, now: Option<&Cluster>) -> Vec<&'a str> {
     let new = now.filter(|now| now.system_id != old.system_id);
     let has_moved = |name: &str, peer: &str| {
         new.is_some_and(|new| new.members.iter().all(|it| it.name != name || it.peer == peer))
@@ -34,7 +34,7 @@ pub(super) async fn wait(session: &Session, old: &Cluster) {
     loop {
         // Each agent is unavailable for a moment.
         let now = session.cluster().await.ok();
-        let waiting = waiting(old, now.as_ref());
+        let waiting = pending_nodes(old, now.as_ref());
         if waiting.is_empty() {
             let since = *moved_at.get_or_insert_with(Instant::now);
             if now.as_ref().is_some_and(is_settled) || since.elapsed() > SETTLE_WITHIN {
@@ -45,7 +45,7 @@ pub(super) async fn wait(session: &Session, old: &Cluster) {
             eprintln!(
                 "still moving to the original ports: {}; a node moves only while all others are healthy and \
                  the cluster is not paused; the move continues if you interrupt this command",
-                plain(&waiting.join(", "))
+                escape_control(&waiting.join(", "))
             );
         }
         tokio::time::sleep(POLL).await;

@@ -2,10 +2,10 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use proto::upgrade::{PlanReply, Status, UpgradeState};
 
-pub(super) fn tell_plan(format: Format, to: u32, reply: &PlanReply) -> Result<(), Failure> {
+pub(super) fn print_plan(format: Format, to: u32, reply: &PlanReply) -> Result<(), Failure> {
     if format == Format::Json {
         output::json(reply)?;
     } else {
@@ -25,17 +25,17 @@ pub(super) fn tell_plan(format: Format, to: u32, reply: &PlanReply) -> Result<()
             }
         }
     }
-    match blocked(reply) {
+    match count_blocking_checks(reply) {
         0 => Ok(()),
         blocked => Err(Failure::Refused {
             id: "upgrade-blocked".to_owned(),
             message: format!("{blocked} of {} checks block the upgrade", reply.checks.len()),
-            next: "Fix the problems marked BLOCK, then run `pgctl upgrade plan` again.".to_owned(),
+            hint: "Fix the problems marked BLOCK, then run `pgctl upgrade plan` again.".to_owned(),
         }),
     }
 }
 
-pub(super) fn blocked(reply: &PlanReply) -> usize {
+pub(super) fn count_blocking_checks(reply: &PlanReply) -> usize {
     reply
         .checks
         .iter()
@@ -43,34 +43,34 @@ pub(super) fn blocked(reply: &PlanReply) -> usize {
         .count()
 }
 
-pub(super) fn moved(format: Format, end: &UpgradeState, what: &str) -> Result<(), Failure> {
+pub(super) fn print_cutover_result(format: Format, state: &UpgradeState, message: &str) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::json(end);
+        return output::json(state);
     }
-    let pause = end
+    let pause = state
         .pause_ms
         .map_or_else(String::new, |pause| format!(" (write downtime: {pause} ms)"));
-    output::line(format!("{what}{pause}"))?;
-    match end.note.as_str() {
+    output::line(format!("{message}{pause}"))?;
+    match state.note.as_str() {
         "" => Ok(()),
         note => output::line(note),
     }
 }
 
-pub(super) fn finished(end: &UpgradeState) -> Result<(), Failure> {
-    if end.replace {
+pub(super) fn print_finished(state: &UpgradeState) -> Result<(), Failure> {
+    if state.replace {
         return output::line(format!(
             "upgrade finished: every node runs PostgreSQL {} on the original ports. You can delete the old data directories.",
-            end.to
+            state.to
         ));
     }
     output::line(format!(
         "upgrade finished. To replace the old agents with the new ones on port {}, run this on one node at a time:\n  cp {} /etc/pgctl/node.toml && systemctl restart pgctl-agent",
-        end.agents
+        state.agents
             .first()
             .and_then(|agent| agent.rsplit(':').next())
             .unwrap_or("?"),
-        end.node_file
+        state.node_file
     ))
 }
 
@@ -99,11 +99,11 @@ pub(super) fn show(format: Format, status: &Status) -> Result<(), Failure> {
         fact("error", upgrade.error.clone())?;
     }
     if let Some(lag) = upgrade.lag_bytes {
-        let shown = match lag {
+        let lag_text = match lag {
             0 => "less than 1 MiB".to_owned(),
             bytes => agent_core::units::Size(bytes).to_string(),
         };
-        fact("lag", shown)?;
+        fact("lag", lag_text)?;
     }
     if let Some(possible) = upgrade.can_roll_back {
         fact(
@@ -112,7 +112,7 @@ pub(super) fn show(format: Format, status: &Status) -> Result<(), Failure> {
         )?;
     }
     if let Some(pause) = upgrade.pause_ms {
-        fact("write pause", span(pause))?;
+        fact("write pause", format_duration(pause))?;
     }
     fact("new agents", upgrade.agents.join(","))?;
     fact("new servers", upgrade.servers.join(","))

@@ -2,16 +2,16 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
-use crate::repositories::{Which, refused};
+use crate::repositories::{RepositoryArgs, repository_failure};
 use crate::wall_time::utc;
-use repository::{Catalogue, Hole, Inventory, inventory};
+use repository::{BackupMetadata, WalGap, Inventory, inventory};
 use serde::Serialize;
 
 #[derive(Serialize)]
-struct Archived {
+struct ArchiveSummary {
     timelines: Vec<Timeline>,
     stored_bytes: u64,
-    holes: Vec<Hole>,
+    holes: Vec<WalGap>,
 }
 
 #[derive(Serialize)]
@@ -22,34 +22,34 @@ struct Timeline {
     segments: usize,
 }
 
-fn archived(there: &Inventory, backups: &[Catalogue]) -> Archived {
-    let timelines = there.segments.iter().filter_map(|(timeline, numbers)| {
+fn archived(wal_inventory: &Inventory, backups: &[BackupMetadata]) -> ArchiveSummary {
+    let timelines = wal_inventory.segments.iter().filter_map(|(timeline, numbers)| {
         Some(Timeline {
             timeline: timeline.0,
-            first: there.name_of(*timeline, *numbers.first()?),
-            last: there.name_of(*timeline, *numbers.last()?),
+            first: wal_inventory.segment_name(*timeline, *numbers.first()?),
+            last: wal_inventory.segment_name(*timeline, *numbers.last()?),
             segments: numbers.len(),
         })
     });
-    Archived {
+    ArchiveSummary {
         timelines: timelines.collect(),
-        stored_bytes: there.stored_bytes,
-        holes: there.holes_to_report(backups),
+        stored_bytes: wal_inventory.stored_bytes,
+        holes: wal_inventory.reportable_gaps(backups),
     }
 }
 
-pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
-    let opened = which.open().await?;
-    let there = inventory(&opened.repository, &opened.line)
+pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(), Failure> {
+    let opened = repository_args.open().await?;
+    let wal_inventory = inventory(&opened.repository, &opened.incarnation_key)
         .await
-        .map_err(refused)?;
-    for note in &there.damaged_notes {
+        .map_err(repository_failure)?;
+    for note in &wal_inventory.damaged_discard_records {
         eprintln!(
             "record of discarded WAL \"{note}\" is damaged, so its segments are unknown: run `pgctl backup \
          verify`"
         );
     }
-    let archived = archived(&there, &opened.backups().await?);
+    let archived = archived(&wal_inventory, &opened.backups().await?);
     match format {
         Format::Json => output::json(&archived)?,
         Format::Table => {
@@ -64,16 +64,16 @@ pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
             output::table(&["TIMELINE", "FIRST", "LAST", "SEGMENTS"], rows)?;
             output::line(format!("{} stored", bytes(archived.stored_bytes)))?;
             let time = |ms: Option<i64>| or_dash(ms.and_then(|ms| u64::try_from(ms).ok()).map(utc));
-            for hole in &archived.holes {
+            for gap in &archived.holes {
                 output::line(format!(
                     "MISSING {} to {} ({} segments), previous segment archived: {}, next: {}",
-                    hole.first,
-                    hole.last,
-                    hole.segments,
-                    time(hole.after_ms),
-                    time(hole.before_ms)
+                    gap.first,
+                    gap.last,
+                    gap.segments,
+                    time(gap.after_ms),
+                    time(gap.before_ms)
                 ))?;
-                if let Some(why) = &hole.given_up {
+                if let Some(why) = &gap.given_up {
                     output::line(format!("        {why}"))?;
                 }
             }
@@ -82,11 +82,11 @@ pub async fn run(format: Format, which: &Which) -> Result<(), Failure> {
     if archived.holes.is_empty() {
         Ok(())
     } else {
-        let missing: u64 = archived.holes.iter().map(|hole| hole.segments).sum();
+        let missing: u64 = archived.holes.iter().map(|gap| gap.segments).sum();
         Err(Failure::Refused {
             id: "holes".to_owned(),
             message: format!("{missing} segments are missing from the WAL archive"),
-            next: "Recovery cannot cross a gap. Take a new backup with `pgctl backup create`.".to_owned(),
+            hint: "Recovery cannot cross a gap. Take a new backup with `pgctl backup create`.".to_owned(),
         })
     }
 }

@@ -4,28 +4,28 @@ use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash, text_or_dash};
 use crate::session::Session;
-use crate::wall_time::{span, utc};
+use crate::wall_time::{format_duration, utc};
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{ArchiveStatus, StatusRequest};
 use std::time::Duration;
 
-const WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let session = globals.session()?;
     let cluster = session.cluster().await?;
     let mut answers = Vec::new();
-    let mut silent = Vec::new();
+    let mut errors = Vec::new();
     for member in cluster.members.iter().filter(|member| member.kind == "data") {
-        match ask(&session, &member.peer).await {
+        match fetch_archive_status(&session, &member.peer).await {
             Ok(status) => answers.push(status),
-            Err(error) => silent.push(format!("{} ({}): {error}", member.name, member.peer)),
+            Err(error) => errors.push(format!("{} ({}): {error}", member.name, member.peer)),
         }
     }
     if answers.is_empty() {
-        return Err(Failure::Unreachable { tried: silent });
+        return Err(Failure::Unreachable { tried: errors });
     }
-    for line in &silent {
+    for line in &errors {
         eprintln!("could not get the archiving status of {line}");
     }
     if globals.output == Format::Json {
@@ -58,13 +58,13 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
 }
 
 /// Fetches the archiving status from one agent.
-pub async fn ask(session: &Session, peer: &str) -> Result<ArchiveStatus, String> {
-    let asked = async {
+pub async fn fetch_archive_status(session: &Session, peer: &str) -> Result<ArchiveStatus, String> {
+    let request = async {
         let channel = session.connect(peer).await?;
         let status = ArchiveClient::new(channel).status(StatusRequest {}).await;
         status.map_err(|status| status.message().to_owned())
     };
-    match tokio::time::timeout(WITHIN, asked).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_) => Err("request timed out".to_owned()),
     }
@@ -74,7 +74,7 @@ fn row(status: &ArchiveStatus) -> Vec<String> {
     vec![
         status.node.clone(),
         status.ready.to_string(),
-        or_dash(status.oldest_ready_age_ms.map(span)),
+        or_dash(status.oldest_ready_age_ms.map(format_duration)),
         text_or_dash(&status.last_archived),
         or_dash(status.last_archived_at_unix_ms.map(utc)),
         status.archived.to_string(),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug)]
 pub struct Read {
     /// Identifies the reader and the time in messages.
-    pub who: String,
+    pub label: String,
     /// Each account's balance.
     pub balances: BTreeMap<u32, i64>,
 }
@@ -16,17 +16,17 @@ pub struct Read {
 /// requires sufficient funds.
 pub fn check(reads: &[Read], accounts: usize, total: i64) -> Finding {
     let mut finding = Finding::new("bank", reads.len() as u64);
-    for Read { who, balances } in reads {
+    for Read { label, balances } in reads {
         let sum: i64 = balances.values().sum();
         if balances.len() != accounts {
             finding.violated(format!(
-                "{who}: {} of {accounts} accounts: {balances:?}",
+                "{label}: {} of {accounts} accounts: {balances:?}",
                 balances.len()
             ));
         } else if sum != total {
-            finding.violated(format!("{who}: {sum} instead of {total}: {balances:?}"));
+            finding.violated(format!("{label}: {sum} instead of {total}: {balances:?}"));
         } else if balances.values().any(|balance| *balance < 0) {
-            finding.violated(format!("{who}: an account is in debt: {balances:?}"));
+            finding.violated(format!("{label}: an account is in debt: {balances:?}"));
         }
     }
     finding
@@ -40,30 +40,30 @@ mod tests {
     fn outcome(balances: &[i64]) -> Outcome {
         let balances = (0..).zip(balances.iter().copied()).collect();
         let read = Read {
-            who: "client 1".to_owned(),
+            label: "client 1".to_owned(),
             balances,
         };
         check(&[read], 3, 30).outcome
     }
 
     #[test]
-    fn money_may_move() {
+    fn accepts_transfers_that_keep_the_total() {
         assert_eq!(outcome(&[10, 10, 10]), Outcome::Holds);
         assert_eq!(outcome(&[0, 25, 5]), Outcome::Holds);
     }
 
     #[test]
-    fn half_a_transfer_is_found() {
+    fn detects_partial_transfer() {
         assert_eq!(outcome(&[10, 10, 5]), Outcome::Violated);
     }
 
     #[test]
-    fn a_missing_account_is_found_even_if_the_total_is_right() {
+    fn detects_missing_account_despite_correct_total() {
         assert_eq!(outcome(&[15, 15]), Outcome::Violated);
     }
 
     #[test]
-    fn debt_is_found() {
+    fn detects_negative_balance() {
         assert_eq!(outcome(&[-5, 20, 15]), Outcome::Violated);
     }
 }

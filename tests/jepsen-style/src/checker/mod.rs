@@ -8,7 +8,7 @@
 
 pub mod append;
 pub mod bank;
-pub mod bound;
+pub mod loss_bound;
 pub mod copies;
 pub mod one_writer;
 pub mod operator;
@@ -55,11 +55,11 @@ impl Finding {
     pub const DETAILS_MAX: usize = 20;
 
     /// Creates a finding with no violations.
-    pub fn new(checker: &'static str, looked_at: u64) -> Finding {
+    pub fn new(checker: &'static str, checked_count: u64) -> Finding {
         Finding {
             checker,
             outcome: Outcome::Holds,
-            looked_at,
+            looked_at: checked_count,
             figures: BTreeMap::new(),
             details: Vec::new(),
         }

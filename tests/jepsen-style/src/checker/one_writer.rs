@@ -27,7 +27,7 @@ pub struct Ack {
 
 /// The period in which one server acknowledged writes on one timeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reign {
+pub struct PrimaryPeriod {
     pub timeline: u32,
     pub server: String,
     /// The arrival time of the first acknowledgment.
@@ -39,30 +39,30 @@ pub struct Reign {
 }
 
 /// Returns the periods in timeline order. Two periods with the same timeline belong to different servers.
-pub fn reigns(acks: &[Ack]) -> Vec<Reign> {
-    let mut reigns: BTreeMap<(u32, &str), Reign> = BTreeMap::new();
+pub fn primary_periods(acks: &[Ack]) -> Vec<PrimaryPeriod> {
+    let mut periods: BTreeMap<(u32, &str), PrimaryPeriod> = BTreeMap::new();
     for ack in acks {
-        let reign = reigns
+        let period = periods
             .entry((ack.timeline, &ack.server))
-            .or_insert_with(|| Reign {
+            .or_insert_with(|| PrimaryPeriod {
                 timeline: ack.timeline,
                 server: ack.server.clone(),
                 first: ack.acked,
                 last: ack.acked,
                 acks: 0,
             });
-        reign.first = reign.first.min(ack.acked);
-        reign.last = reign.last.max(ack.acked);
-        reign.acks += 1;
+        period.first = period.first.min(ack.acked);
+        period.last = period.last.max(ack.acked);
+        period.acks += 1;
     }
-    reigns.into_values().collect()
+    periods.into_values().collect()
 }
 
 /// Checks the acknowledgments of all clients, which may be in any order.
 pub fn check(acks: &[Ack]) -> Finding {
     let mut finding = Finding::new("one writer", acks.len() as u64);
-    let reigns = reigns(acks);
-    for pair in reigns.windows(2) {
+    let periods = primary_periods(acks);
+    for pair in periods.windows(2) {
         if pair[0].timeline == pair[1].timeline {
             finding.violated(format!("two servers wrote one timeline: {:?}", pair));
         }
@@ -76,20 +76,20 @@ pub fn check(acks: &[Ack]) -> Finding {
         ));
     }
     // For each timeline, find the later timeline with the earliest first acknowledgment.
-    let mut earliest: Option<&Reign> = None;
-    let mut taken_over: BTreeMap<u32, &Reign> = BTreeMap::new();
-    for reign in reigns.iter().rev() {
-        if let Some(newer) = earliest.filter(|newer| newer.timeline > reign.timeline) {
-            taken_over.insert(reign.timeline, newer);
+    let mut earliest: Option<&PrimaryPeriod> = None;
+    let mut successors: BTreeMap<u32, &PrimaryPeriod> = BTreeMap::new();
+    for period in periods.iter().rev() {
+        if let Some(newer) = earliest.filter(|newer| newer.timeline > period.timeline) {
+            successors.insert(period.timeline, newer);
         }
-        if earliest.is_none_or(|known| reign.first < known.first) {
-            earliest = Some(reign);
+        if earliest.is_none_or(|current| period.first < current.first) {
+            earliest = Some(period);
         }
     }
-    let mut under_way = 0;
+    let mut in_flight = 0;
     let mut closest = u64::MAX;
     for ack in acks {
-        let Some(newer) = taken_over.get(&ack.timeline) else {
+        let Some(newer) = successors.get(&ack.timeline) else {
             continue;
         };
         if ack.sent > newer.first {
@@ -104,7 +104,7 @@ pub fn check(acks: &[Ack]) -> Finding {
                 newer.timeline
             ));
         } else if ack.acked > newer.first {
-            under_way += 1;
+            in_flight += 1;
             finding.note(format!(
                 "no proof: {} on timeline {} answered {} {} us after {}'s first answer on timeline {}, to a write sent {} \
                  us before it",
@@ -120,7 +120,7 @@ pub fn check(acks: &[Ack]) -> Finding {
             closest = closest.min(newer.first - ack.acked);
         }
     }
-    finding.figures = BTreeMap::from([("reigns", reigns.len() as u64), ("answers_under_way", under_way)]);
+    finding.figures = BTreeMap::from([("reigns", periods.len() as u64), ("answers_under_way", in_flight)]);
     if closest != u64::MAX {
         finding
             .figures
@@ -147,21 +147,21 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_is_well() {
+    fn accepts_consecutive_primaries() {
         let finding = check(&[ack(1_000, 1, "a"), ack(2_000, 2, "b"), ack(3_000, 5, "a")]);
         assert_eq!(finding.outcome, Outcome::Holds);
         assert_eq!(finding.figures["shortest_silence_between_us"], 1_000);
     }
 
     #[test]
-    fn an_old_primary_that_goes_on_for_a_moment_is_found() {
+    fn detects_late_write_on_old_primary() {
         let late = ack(2_101, 1, "a");
         let finding = check(&[ack(1_000, 1, "a"), ack(2_000, 2, "b"), late]);
         assert_eq!(finding.outcome, Outcome::Violated, "{finding:?}");
     }
 
     #[test]
-    fn one_that_goes_on_after_two_more_is_found_too() {
+    fn detects_late_write_after_two_promotions() {
         let acks = [
             ack(1_000, 1, "a"),
             ack(2_000, 2, "b"),
@@ -172,10 +172,10 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_was_under_way_is_no_proof_and_is_told() {
-        let mut under_way = ack(5_000, 1, "a");
-        under_way.sent = 1_900_000;
-        let finding = check(&[ack(1_000, 1, "a"), ack(2_000, 2, "b"), under_way]);
+    fn in_flight_write_is_noted_but_allowed() {
+        let mut in_flight = ack(5_000, 1, "a");
+        in_flight.sent = 1_900_000;
+        let finding = check(&[ack(1_000, 1, "a"), ack(2_000, 2, "b"), in_flight]);
         assert_eq!(finding.outcome, Outcome::Holds);
         assert_eq!(
             (finding.figures["answers_under_way"], finding.details.len()),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn two_servers_on_one_timeline_are_found() {
+    fn detects_two_servers_on_one_timeline() {
         assert_eq!(
             check(&[ack(1_000, 2, "a"), ack(2_000, 2, "b")]).outcome,
             Outcome::Violated
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_database_is_found() {
+    fn detects_second_system_identifier() {
         let mut other = ack(2_000, 2, "b");
         other.database = "8".to_owned();
         assert_eq!(check(&[ack(1_000, 1, "a"), other]).outcome, Outcome::Violated);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// A kind that fails this often without ever succeeding makes the result undecided.
-const SUSPICIOUS: u64 = 5;
+const MAX_ATTEMPTS_WITHOUT_SUCCESS: u64 = 5;
 
 /// Kinds whose success does not show that the cluster has done anything.
 const OFFLINE: [&str; 3] = ["verify", "expire", "site-status"];
@@ -15,7 +15,7 @@ const OFFLINE: [&str; 3] = ["verify", "expire", "site-status"];
 /// How a command ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum End {
+pub enum CommandOutcome {
     Succeeded,
     /// The request was rejected or failed.
     Failed,
@@ -31,15 +31,15 @@ pub enum End {
     Crashed,
 }
 
-impl End {
+impl CommandOutcome {
     /// Interprets the exit code of `pgctl`; `None` stands for a signal.
-    pub fn of_exit_code(code: Option<i32>) -> End {
+    pub fn from_exit_code(code: Option<i32>) -> CommandOutcome {
         match code {
-            Some(0) => End::Succeeded,
-            Some(1) => End::Failed,
-            Some(3) => End::Unknown,
-            Some(4) => End::Unreachable,
-            _ => End::Crashed,
+            Some(0) => CommandOutcome::Succeeded,
+            Some(1) => CommandOutcome::Failed,
+            Some(3) => CommandOutcome::Unknown,
+            Some(4) => CommandOutcome::Unreachable,
+            _ => CommandOutcome::Crashed,
         }
     }
 }
@@ -61,7 +61,7 @@ pub struct Call {
     pub command: String,
     pub at_s: f64,
     pub ended_s: f64,
-    pub end: End,
+    pub end: CommandOutcome,
     /// The error message, on one line.
     pub message: String,
 }
@@ -98,7 +98,7 @@ pub struct Log {
 }
 
 /// The number of main commands, by kind and outcome.
-pub type Counts = BTreeMap<&'static str, BTreeMap<End, u64>>;
+pub type Counts = BTreeMap<&'static str, BTreeMap<CommandOutcome, u64>>;
 
 impl Log {
     /// Counts the main commands, including kinds that never ran.
@@ -120,20 +120,20 @@ pub fn check(log: &Log) -> Finding {
     for call in log
         .calls
         .iter()
-        .filter(|call| matches!(call.end, End::Hung | End::Crashed))
+        .filter(|call| matches!(call.end, CommandOutcome::Hung | CommandOutcome::Crashed))
     {
         finding.violated(call.to_string().trim_start());
     }
     let counts = log.counts();
     let (succeeded, others): (Vec<_>, Vec<_>) = counts
         .iter()
-        .partition(|(_, ends)| ends.contains_key(&End::Succeeded));
+        .partition(|(_, ends)| ends.contains_key(&CommandOutcome::Succeeded));
     if succeeded.iter().all(|(kind, _)| OFFLINE.contains(kind)) {
         finding.violated("no command that changes the cluster succeeded");
     }
     for (kind, ends) in &others {
         let attempts: u64 = ends.values().sum();
-        if attempts >= SUSPICIOUS {
+        if attempts >= MAX_ATTEMPTS_WITHOUT_SUCCESS {
             finding.undecided(format!("{kind} never succeeded in {attempts} attempts"));
         }
     }
@@ -153,8 +153,8 @@ mod tests {
     use super::*;
     use crate::checker::Outcome;
 
-    fn log(calls: &[(&'static str, End)]) -> Log {
-        let call = |&(kind, end): &(&'static str, End)| Call {
+    fn log(calls: &[(&'static str, CommandOutcome)]) -> Log {
+        let call = |&(kind, end): &(&'static str, CommandOutcome)| Call {
             kind,
             purpose: Purpose::Main,
             command: kind.to_owned(),
@@ -172,21 +172,21 @@ mod tests {
     #[test]
     fn failed_commands_are_counted_and_allowed() {
         let log = log(&[
-            ("restart", End::Succeeded),
-            ("reinit", End::Failed),
-            ("reinit", End::Unknown),
+            ("restart", CommandOutcome::Succeeded),
+            ("reinit", CommandOutcome::Failed),
+            ("reinit", CommandOutcome::Unknown),
         ]);
         assert_eq!(check(&log).outcome, Outcome::Holds);
-        assert_eq!(log.counts()["reinit"][&End::Failed], 1);
+        assert_eq!(log.counts()["reinit"][&CommandOutcome::Failed], 1);
     }
 
     #[test]
     fn a_hang_a_crash_or_a_stuck_procedure_is_a_violation() {
-        for end in [End::Hung, End::of_exit_code(Some(101)), End::of_exit_code(None)] {
-            let log = log(&[("restart", End::Succeeded), ("reinit", end)]);
+        for end in [CommandOutcome::Hung, CommandOutcome::from_exit_code(Some(101)), CommandOutcome::from_exit_code(None)] {
+            let log = log(&[("restart", CommandOutcome::Succeeded), ("reinit", end)]);
             assert_eq!(check(&log).outcome, Outcome::Violated);
         }
-        let mut log = log(&[("restart", End::Succeeded)]);
+        let mut log = log(&[("restart", CommandOutcome::Succeeded)]);
         log.stuck.push("a restore is in progress".to_owned());
         assert_eq!(check(&log).outcome, Outcome::Violated);
     }
@@ -194,9 +194,9 @@ mod tests {
     #[test]
     fn an_operator_that_achieved_nothing_does_not_pass() {
         let mut log = log(&[
-            ("verify", End::Succeeded),
-            ("pause", End::Failed),
-            ("pause", End::Succeeded),
+            ("verify", CommandOutcome::Succeeded),
+            ("pause", CommandOutcome::Failed),
+            ("pause", CommandOutcome::Succeeded),
         ]);
         log.calls[2].purpose = Purpose::Support;
         assert_eq!(check(&log).outcome, Outcome::Violated);
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn a_kind_that_always_fails_is_reported() {
-        let mut calls = vec![("reinit", End::Failed); 5];
-        calls.push(("restart", End::Succeeded));
+        let mut calls = vec![("reinit", CommandOutcome::Failed); 5];
+        calls.push(("restart", CommandOutcome::Succeeded));
         assert_eq!(check(&log(&calls)).outcome, Outcome::Undecided);
     }
 }

@@ -18,8 +18,8 @@ pub struct Observations {
 }
 
 /// Checks the output of `pgctl history`, and that every load ran.
-pub fn check(seen: &Observations, history: &Value) -> Finding {
-    let mut finding = Finding::new("overload", seen.load_averages.len() as u64);
+pub fn check(observations: &Observations, history: &Value) -> Finding {
+    let mut finding = Finding::new("overload", observations.load_averages.len() as u64);
     let epochs = history.as_array().map(Vec::as_slice).unwrap_or_default();
     if epochs.is_empty() {
         finding.violated("could not read the cluster's history");
@@ -30,16 +30,16 @@ pub fn check(seen: &Observations, history: &Value) -> Finding {
             epoch["cause"], epoch["why"]
         ));
     }
-    for (&load, &runs) in &seen.completed {
+    for (&load, &runs) in &observations.completed {
         finding.figures.insert(load, runs);
         if runs == 0 {
             finding.violated(format!("no {load} completed"));
         }
     }
-    for (load, error) in &seen.last_errors {
+    for (load, error) in &observations.last_errors {
         finding.note(format!("last error of the {load}: {error}"));
     }
-    let changes = seen
+    let changes = observations
         .leaders
         .values()
         .map(|samples| samples.windows(2).filter(|pair| pair[0] != pair[1]).count());
@@ -48,8 +48,8 @@ pub fn check(seen: &Observations, history: &Value) -> Finding {
     } else {
         finding.violated("no node reported a Raft leader");
     }
-    if let Some(peak) = seen.load_averages.iter().copied().reduce(f64::max) {
-        let mean = seen.load_averages.iter().sum::<f64>() / seen.load_averages.len() as f64;
+    if let Some(peak) = observations.load_averages.iter().copied().reduce(f64::max) {
+        let mean = observations.load_averages.iter().sum::<f64>() / observations.load_averages.len() as f64;
         finding.figures.insert("mean load average", mean.round() as u64);
         finding.figures.insert("peak load average", peak.round() as u64);
     }
@@ -64,13 +64,13 @@ mod tests {
 
     #[test]
     fn leader_changes_are_reported_and_failovers_are_violations() {
-        let mut seen = Observations::default();
-        seen.leaders.insert(
+        let mut observations = Observations::default();
+        observations.leaders.insert(
             "n1".to_owned(),
             ["n1", "n1", "n2", "n1"].map(str::to_owned).to_vec(),
         );
         let stable = json!([{ "cause": "creation" }]);
-        let finding = check(&seen, &stable);
+        let finding = check(&observations, &stable);
         assert_eq!(finding.outcome, Outcome::Holds);
         assert_eq!(finding.figures["Raft leader changes"], 2);
         for history in [
@@ -78,9 +78,9 @@ mod tests {
             json!([{ "cause": "renewal" }]),
             Value::Null,
         ] {
-            assert_eq!(check(&seen, &history).outcome, Outcome::Violated);
+            assert_eq!(check(&observations, &history).outcome, Outcome::Violated);
         }
-        seen.completed.insert("bulk loads", 0);
-        assert_eq!(check(&seen, &stable).outcome, Outcome::Violated);
+        observations.completed.insert("bulk loads", 0);
+        assert_eq!(check(&observations, &stable).outcome, Outcome::Violated);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// A period without faults, from healing one fault until injecting the next.
 #[derive(Clone, Debug)]
-pub struct Calm {
+pub struct QuietPeriod {
     /// The preceding fault, for messages.
     pub after: String,
     pub from: Nanos,
@@ -14,12 +14,12 @@ pub struct Calm {
 
 /// Checks that in each quiet period a write is both sent and acknowledged within `budget`. `acks` holds (sent,
 /// acknowledged) pairs in any order.
-pub fn check(acks: &[(Nanos, Nanos)], calms: &[Calm], budget: Nanos) -> Finding {
+pub fn check(acks: &[(Nanos, Nanos)], quiet_periods: &[QuietPeriod], budget: Nanos) -> Finding {
     let mut sorted = acks.to_vec();
     sorted.sort_unstable();
     let mut finding = Finding::new("recovery", 0);
     let mut longest = 0;
-    for Calm { after, from, to } in calms {
+    for QuietPeriod { after, from, to } in quiet_periods {
         let first = first_after(&sorted, *from);
         let took = first.unwrap_or(*to).max(*from) - from;
         if first.is_none_or(|first| first > *to) && to - from <= budget {
@@ -65,8 +65,8 @@ mod tests {
     use super::*;
     use crate::checker::Outcome;
 
-    fn calm(from: Nanos, to: Nanos) -> Calm {
-        Calm {
+    fn quiet_period(from: Nanos, to: Nanos) -> QuietPeriod {
+        QuietPeriod {
             after: "a kill".to_owned(),
             from,
             to,
@@ -74,37 +74,37 @@ mod tests {
     }
 
     #[test]
-    fn a_write_within_the_budget_will_do() {
-        let finding = check(&[(5, 6), (14, 15)], &[calm(10, 100)], 20);
+    fn accepts_write_within_budget() {
+        let finding = check(&[(5, 6), (14, 15)], &[quiet_period(10, 100)], 20);
         assert_eq!((finding.outcome, finding.looked_at), (Outcome::Holds, 1));
     }
 
     #[test]
-    fn a_write_that_was_sent_before_shows_nothing() {
-        assert_eq!(check(&[(5, 12)], &[calm(10, 100)], 20).outcome, Outcome::Violated);
+    fn ignores_write_sent_before_healing() {
+        assert_eq!(check(&[(5, 12)], &[quiet_period(10, 100)], 20).outcome, Outcome::Violated);
     }
 
     #[test]
-    fn a_write_that_comes_too_late_is_found() {
+    fn detects_late_recovery() {
         assert_eq!(
-            check(&[(40, 41)], &[calm(10, 100)], 20).outcome,
+            check(&[(40, 41)], &[quiet_period(10, 100)], 20).outcome,
             Outcome::Violated
         );
     }
 
     #[test]
-    fn silence_to_the_end_is_found() {
-        assert_eq!(check(&[], &[calm(10, 100)], 20).outcome, Outcome::Violated);
+    fn detects_missing_recovery() {
+        assert_eq!(check(&[], &[quiet_period(10, 100)], 20).outcome, Outcome::Violated);
     }
 
     #[test]
-    fn a_calm_shorter_than_the_budget_shows_nothing() {
-        let finding = check(&[(40, 41)], &[calm(10, 25)], 20);
+    fn short_quiet_period_is_inconclusive() {
+        let finding = check(&[(40, 41)], &[quiet_period(10, 25)], 20);
         assert_eq!((finding.outcome, finding.looked_at), (Outcome::Holds, 0));
     }
 
     #[test]
-    fn the_longest_gap_may_begin_before_the_span_and_end_after_it() {
+    fn longest_gap_may_extend_beyond_the_range() {
         assert_eq!(longest_gap(&[10, 40, 45, 90], (0, 100), 20, 41), (10, 30));
         assert_eq!(longest_gap(&[10, 40], (0, 100), 50, 60), (40, 60));
     }

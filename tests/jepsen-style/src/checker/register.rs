@@ -21,7 +21,7 @@ pub enum Call {
 
 /// The result of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum Reply {
     /// The value that a read returned.
     Value(u64),
     /// A write was acknowledged.
@@ -38,7 +38,7 @@ pub struct Op {
     /// The register's key.
     pub key: u32,
     pub call: Call,
-    pub answer: Answer,
+    pub reply: Reply,
     /// The time just before the call was sent.
     pub invoked: Nanos,
     /// The time at which the reply arrived. Meaningless if the outcome is unknown.
@@ -52,11 +52,11 @@ pub fn check(ops: &[Op], budget: u64) -> Finding {
     for op in ops {
         keys.entry(op.key).or_default().push(op);
     }
-    let (mut steps_most, mut undecided) = (0, 0);
+    let (mut max_steps, mut undecided) = (0, 0);
     for (key, ops) in &keys {
         let mut search = Search::new(ops, budget);
         let result = search.run();
-        steps_most = steps_most.max(search.steps);
+        max_steps = max_steps.max(search.steps);
         match result {
             Some(true) => {}
             Some(false) => finding.violated(format!(
@@ -78,10 +78,10 @@ pub fn check(ops: &[Op], budget: u64) -> Finding {
     finding.figures = BTreeMap::from([
         ("keys", keys.len() as u64),
         ("keys_undecided", undecided),
-        ("steps_most", steps_most),
+        ("steps_most", max_steps),
         (
             "unknown",
-            ops.iter().filter(|op| op.answer == Answer::Unknown).count() as u64,
+            ops.iter().filter(|op| op.reply == Reply::Unknown).count() as u64,
         ),
     ]);
     finding
@@ -90,13 +90,13 @@ pub fn check(ops: &[Op], budget: u64) -> Finding {
 /// Returns the value after applying `op` to a register that holds `value`, or `None` if the observed result is
 /// impossible there.
 fn step(op: &Op, value: u64) -> Option<u64> {
-    match (op.call, op.answer) {
-        (Call::Read, Answer::Value(read)) => (read == value).then_some(value),
-        (Call::Write(to), Answer::Written | Answer::Unknown) => Some(to),
-        (Call::Cas { from, to }, Answer::Swapped(true)) => (from == value).then_some(to),
-        (Call::Cas { from, .. }, Answer::Swapped(false)) => (from != value).then_some(value),
-        (Call::Cas { from, to }, Answer::Unknown) => Some(if from == value { to } else { value }),
-        (Call::Read, Answer::Unknown) => Some(value),
+    match (op.call, op.reply) {
+        (Call::Read, Reply::Value(read)) => (read == value).then_some(value),
+        (Call::Write(to), Reply::Written | Reply::Unknown) => Some(to),
+        (Call::Cas { from, to }, Reply::Swapped(true)) => (from == value).then_some(to),
+        (Call::Cas { from, .. }, Reply::Swapped(false)) => (from != value).then_some(value),
+        (Call::Cas { from, to }, Reply::Unknown) => Some(if from == value { to } else { value }),
+        (Call::Read, Reply::Unknown) => Some(value),
         // The result does not match the kind of call.
         _ => None,
     }
@@ -105,7 +105,7 @@ fn step(op: &Op, value: u64) -> Option<u64> {
 struct Search<'a> {
     /// Sorted by invocation time.
     ops: Vec<&'a Op>,
-    known: usize,
+    known_count: usize,
     budget: u64,
     steps: u64,
     /// The length of the longest valid order found, and the calls that could have followed it.
@@ -113,7 +113,7 @@ struct Search<'a> {
 }
 
 /// A node of the search: the calls that have taken effect, and those that may come next.
-struct Place {
+struct SearchState {
     done: Vec<u64>,
     known_done: usize,
     depth: usize,
@@ -123,12 +123,12 @@ struct Place {
 
 impl<'a> Search<'a> {
     fn new(ops: &[&'a Op], budget: u64) -> Search<'a> {
-        let mut ops: Vec<&Op> = matters(ops);
+        let mut ops: Vec<&Op> = relevant_ops(ops);
         ops.sort_by_key(|op| op.invoked);
-        let known = ops.iter().filter(|op| op.answer != Answer::Unknown).count();
+        let known_count = ops.iter().filter(|op| op.reply != Reply::Unknown).count();
         Search {
             ops,
-            known,
+            known_count,
             budget,
             steps: 0,
             deepest: (0, Vec::new()),
@@ -138,12 +138,12 @@ impl<'a> Search<'a> {
     /// Returns whether a valid order exists, or `None` if the budget is used up.
     fn run(&mut self) -> Option<bool> {
         let mut seen: HashSet<(Vec<u64>, u64)> = HashSet::new();
-        let mut stack = vec![self.place(vec![0; self.ops.len().div_ceil(64)], 0, 0, 0)];
-        while let Some(place) = stack.last_mut() {
-            if place.known_done == self.known {
+        let mut stack = vec![self.new_state(vec![0; self.ops.len().div_ceil(64)], 0, 0, 0)];
+        while let Some(state) = stack.last_mut() {
+            if state.known_done == self.known_count {
                 return Some(true);
             }
-            let Some(index) = place.next.pop() else {
+            let Some(index) = state.next.pop() else {
                 stack.pop();
                 continue;
             };
@@ -152,32 +152,32 @@ impl<'a> Search<'a> {
                 return None;
             }
             let op = self.ops[index];
-            let Some(value) = step(op, place.value) else {
+            let Some(value) = step(op, state.value) else {
                 continue;
             };
-            let mut done = place.done.clone();
+            let mut done = state.done.clone();
             done[index / 64] |= 1 << (index % 64);
-            let known_done = place.known_done + usize::from(op.answer != Answer::Unknown);
-            let depth = place.depth + 1;
+            let known_done = state.known_done + usize::from(op.reply != Reply::Unknown);
+            let depth = state.depth + 1;
             if seen.insert((done.clone(), value)) {
-                let place = self.place(done, known_done, depth, value);
-                stack.push(place);
+                let state = self.new_state(done, known_done, depth, value);
+                stack.push(state);
             }
         }
         Some(false)
     }
 
     /// Builds a search node. A call may come next if it was invoked before any other pending call returned.
-    fn place(&mut self, done: Vec<u64>, known_done: usize, depth: usize, value: u64) -> Place {
-        let open = |index: &usize| done[index / 64] & (1 << (index % 64)) == 0;
+    fn new_state(&mut self, done: Vec<u64>, known_done: usize, depth: usize, value: u64) -> SearchState {
+        let is_pending = |index: &usize| done[index / 64] & (1 << (index % 64)) == 0;
         let mut horizon = Nanos::MAX;
         let mut next = Vec::new();
-        for index in (0..self.ops.len()).filter(open) {
+        for index in (0..self.ops.len()).filter(is_pending) {
             let op = self.ops[index];
             if op.invoked > horizon {
                 break;
             }
-            if op.answer != Answer::Unknown {
+            if op.reply != Reply::Unknown {
                 horizon = horizon.min(op.returned);
             }
             next.push(index);
@@ -187,7 +187,7 @@ impl<'a> Search<'a> {
         // end.
         next.sort_by_key(|index| {
             (
-                self.ops[*index].answer != Answer::Unknown,
+                self.ops[*index].reply != Reply::Unknown,
                 std::cmp::Reverse(*index),
             )
         });
@@ -197,7 +197,7 @@ impl<'a> Search<'a> {
                 next.iter().rev().take(4).map(|index| self.ops[*index]).collect(),
             );
         }
-        Place {
+        SearchState {
             done,
             known_done,
             depth,
@@ -209,29 +209,29 @@ impl<'a> Search<'a> {
 
 /// Drops the calls with an unknown outcome that cannot affect the result: reads, and writes of a value that was never
 /// observed. Such a write is kept if it could explain a failed compare-and-set.
-fn matters<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
+fn relevant_ops<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
     let mut seen = BTreeSet::new();
-    let mut last_miss = None;
+    let mut last_failed_cas = None;
     for op in ops {
-        match (op.call, op.answer) {
-            (_, Answer::Value(value)) => {
+        match (op.call, op.reply) {
+            (_, Reply::Value(value)) => {
                 seen.insert(value);
             }
-            (Call::Cas { .. }, Answer::Swapped(false)) => last_miss = last_miss.max(Some(op.returned)),
+            (Call::Cas { .. }, Reply::Swapped(false)) => last_failed_cas = last_failed_cas.max(Some(op.returned)),
             (Call::Cas { from, .. }, _) => {
                 seen.insert(from);
             }
             _ => {}
         }
     }
-    let matters = |op: &&&Op| match (op.call, op.answer) {
-        (Call::Read, Answer::Unknown) => false,
-        (Call::Write(to) | Call::Cas { to, .. }, Answer::Unknown) => {
-            seen.contains(&to) || last_miss > Some(op.invoked)
+    let is_relevant = |op: &&&Op| match (op.call, op.reply) {
+        (Call::Read, Reply::Unknown) => false,
+        (Call::Write(to) | Call::Cas { to, .. }, Reply::Unknown) => {
+            seen.contains(&to) || last_failed_cas > Some(op.invoked)
         }
         _ => true,
     };
-    ops.iter().filter(matters).copied().collect()
+    ops.iter().filter(is_relevant).copied().collect()
 }
 
 #[cfg(test)]
@@ -240,32 +240,32 @@ mod tests {
     use crate::checker::Outcome;
     use crate::rng::Rng;
 
-    fn op(call: Call, answer: Answer, invoked: Nanos, returned: Nanos) -> Op {
+    fn op(call: Call, reply: Reply, invoked: Nanos, returned: Nanos) -> Op {
         Op {
             key: 0,
             call,
-            answer,
+            reply,
             invoked,
             returned,
         }
     }
 
     fn read(value: u64, invoked: Nanos, returned: Nanos) -> Op {
-        op(Call::Read, Answer::Value(value), invoked, returned)
+        op(Call::Read, Reply::Value(value), invoked, returned)
     }
 
     fn write(value: u64, invoked: Nanos, returned: Nanos) -> Op {
-        op(Call::Write(value), Answer::Written, invoked, returned)
+        op(Call::Write(value), Reply::Written, invoked, returned)
     }
 
-    fn lost_write(value: u64, invoked: Nanos) -> Op {
-        op(Call::Write(value), Answer::Unknown, invoked, 0)
+    fn unknown_write(value: u64, invoked: Nanos) -> Op {
+        op(Call::Write(value), Reply::Unknown, invoked, 0)
     }
 
     fn cas(from: u64, to: u64, swapped: bool, invoked: Nanos, returned: Nanos) -> Op {
         op(
             Call::Cas { from, to },
-            Answer::Swapped(swapped),
+            Reply::Swapped(swapped),
             invoked,
             returned,
         )
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_one_after_the_other_are_explained() {
+    fn accepts_sequential_calls() {
         let ops = [
             read(0, 1, 2),
             write(1, 3, 4),
@@ -289,25 +289,25 @@ mod tests {
     }
 
     #[test]
-    fn a_read_beside_a_write_may_see_either() {
+    fn concurrent_read_may_see_either_value() {
         for seen in [0, 1] {
             assert_eq!(outcome(&[write(1, 1, 10), read(seen, 2, 9)]), Outcome::Holds);
         }
     }
 
     #[test]
-    fn a_stale_read_is_found() {
+    fn detects_stale_read() {
         assert_eq!(outcome(&[write(1, 1, 2), read(0, 3, 4)]), Outcome::Violated);
     }
 
     #[test]
-    fn a_read_that_goes_back_is_found() {
+    fn detects_non_monotonic_reads() {
         let ops = [write(1, 1, 10), read(1, 2, 3), read(0, 4, 5)];
         assert_eq!(outcome(&ops), Outcome::Violated);
     }
 
     #[test]
-    fn a_lost_write_is_found() {
+    fn detects_lost_write() {
         assert_eq!(
             outcome(&[write(1, 1, 2), write(2, 3, 4), read(1, 5, 6)]),
             Outcome::Violated
@@ -315,12 +315,12 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_nobody_wrote_is_found() {
+    fn detects_value_that_was_never_written() {
         assert_eq!(outcome(&[read(7, 1, 2)]), Outcome::Violated);
     }
 
     #[test]
-    fn two_swaps_of_one_value_are_found() {
+    fn detects_two_swaps_from_one_value() {
         assert_eq!(
             outcome(&[cas(0, 1, true, 1, 5), cas(0, 2, true, 2, 6)]),
             Outcome::Violated
@@ -328,40 +328,40 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_write_may_show_at_any_later_time_or_never() {
-        assert_eq!(outcome(&[lost_write(1, 1), read(0, 2, 3)]), Outcome::Holds);
+    fn unknown_write_may_apply_later_or_never() {
+        assert_eq!(outcome(&[unknown_write(1, 1), read(0, 2, 3)]), Outcome::Holds);
         assert_eq!(
-            outcome(&[lost_write(1, 1), read(0, 2, 3), read(1, 4, 5)]),
+            outcome(&[unknown_write(1, 1), read(0, 2, 3), read(1, 4, 5)]),
             Outcome::Holds
         );
     }
 
     #[test]
-    fn an_unknown_write_shows_once() {
-        let ops = [lost_write(1, 1), read(1, 2, 3), write(2, 4, 5), read(1, 6, 7)];
+    fn unknown_write_applies_at_most_once() {
+        let ops = [unknown_write(1, 1), read(1, 2, 3), write(2, 4, 5), read(1, 6, 7)];
         assert_eq!(outcome(&ops), Outcome::Violated);
     }
 
     #[test]
-    fn an_unknown_write_cannot_show_before_it_was_sent() {
-        assert_eq!(outcome(&[read(1, 1, 2), lost_write(1, 3)]), Outcome::Violated);
+    fn unknown_write_cannot_apply_before_invocation() {
+        assert_eq!(outcome(&[read(1, 1, 2), unknown_write(1, 3)]), Outcome::Violated);
     }
 
     #[test]
-    fn an_unseen_unknown_write_may_be_why_a_swap_failed() {
-        let ops = [lost_write(1, 1), cas(0, 2, false, 2, 3)];
+    fn unobserved_unknown_write_explains_failed_swap() {
+        let ops = [unknown_write(1, 1), cas(0, 2, false, 2, 3)];
         assert_eq!(outcome(&ops), Outcome::Holds);
     }
 
     #[test]
-    fn keys_are_apart() {
+    fn keys_are_independent() {
         let mut other = read(0, 3, 4);
         other.key = 1;
         assert_eq!(outcome(&[write(1, 1, 2), other]), Outcome::Holds);
     }
 
     #[test]
-    fn a_search_beyond_its_budget_is_no_pass() {
+    fn search_beyond_budget_is_undecided() {
         assert_eq!(
             check(&[write(1, 1, 2), read(1, 3, 4)], 1).outcome,
             Outcome::Undecided
@@ -370,7 +370,7 @@ mod tests {
 
     /// Generates the history of a correct register, in which each call takes effect between its invocation and its
     /// return.
-    fn made(seed: u64, clients: u64, calls: usize) -> Vec<Op> {
+    fn random_history(seed: u64, clients: u64, calls: usize) -> Vec<Op> {
         let mut rng = Rng::new(seed);
         let mut free_at: Vec<Nanos> = (0..clients).map(|i| 10 * i).collect();
         let mut planned: Vec<(Nanos, Op)> = Vec::new();
@@ -385,7 +385,7 @@ mod tests {
                 1 => Call::Write(written),
                 _ => Call::Cas { from: 0, to: written },
             };
-            planned.push((effect, op(call, Answer::Unknown, invoked, returned)));
+            planned.push((effect, op(call, Reply::Unknown, invoked, returned)));
         }
         planned.sort_by_key(|(effect, _)| *effect);
         let mut value = 0;
@@ -397,11 +397,11 @@ mod tests {
                 *from = value;
             }
             let happens = !rng.chance(3);
-            op.answer = match op.call {
-                _ if !happens => Answer::Unknown,
-                Call::Read => Answer::Value(value),
-                Call::Write(_) => Answer::Written,
-                Call::Cas { from, .. } => Answer::Swapped(from == value),
+            op.reply = match op.call {
+                _ if !happens => Reply::Unknown,
+                Call::Read => Reply::Value(value),
+                Call::Write(_) => Reply::Written,
+                Call::Cas { from, .. } => Reply::Swapped(from == value),
             };
             // Half of the calls with an unknown outcome take effect.
             if happens || rng.chance(50) {
@@ -417,24 +417,24 @@ mod tests {
     }
 
     #[test]
-    fn what_a_register_does_is_explained() {
+    fn accepts_random_valid_histories() {
         for seed in 0..40 {
-            let finding = check(&made(seed, 6, 150), 1_000_000);
+            let finding = check(&random_history(seed, 6, 150), 1_000_000);
             assert_eq!(finding.outcome, Outcome::Holds, "seed {seed}: {finding:?}");
         }
     }
 
     #[test]
-    fn one_wrong_answer_is_never_passed() {
+    fn never_accepts_a_wrong_read() {
         let mut found = 0;
         for seed in 0..40 {
-            let mut ops = made(seed, 6, 150);
+            let mut ops = random_history(seed, 6, 150);
             let mut rng = Rng::new(seed);
             let reads: Vec<usize> = (0..ops.len())
-                .filter(|i| matches!(ops[*i].answer, Answer::Value(_)))
+                .filter(|i| matches!(ops[*i].reply, Reply::Value(_)))
                 .collect();
             let wrong = reads[rng.below(reads.len() as u64) as usize];
-            ops[wrong].answer = Answer::Value(1_000_000);
+            ops[wrong].reply = Reply::Value(1_000_000);
             let outcome = check(&ops, 1_000_000).outcome;
             assert_ne!(outcome, Outcome::Holds, "seed {seed}");
             found += u64::from(outcome == Outcome::Violated);

@@ -19,8 +19,8 @@ pub struct History {
 pub fn check(history: &History, found: &BTreeMap<Element, u64>) -> Finding {
     let mut finding = Finding::new("set", history.acked.len() as u64);
     let lost: Vec<&Element> = lost(history, found).collect();
-    let doubled = || found.iter().filter(|(_, times)| **times > 1);
-    let made_up = || {
+    let duplicated = || found.iter().filter(|(_, times)| **times > 1);
+    let fabricated = || {
         found
             .keys()
             .filter(|element| !history.acked.contains(element) && !history.unknown.contains(element))
@@ -32,18 +32,18 @@ pub fn check(history: &History, found: &BTreeMap<Element, u64>) -> Finding {
     finding.figures = BTreeMap::from([
         ("acked", history.acked.len() as u64),
         ("lost", lost.len() as u64),
-        ("doubled", doubled().count() as u64),
-        ("made_up", made_up().count() as u64),
+        ("doubled", duplicated().count() as u64),
+        ("made_up", fabricated().count() as u64),
         ("unknown", history.unknown.len() as u64),
         ("unknown_and_there", recovered.count() as u64),
     ]);
     for element in lost {
         finding.violated(format!("{element:?} was acknowledged and is not there"));
     }
-    for (element, times) in doubled() {
+    for (element, times) in duplicated() {
         finding.violated(format!("{element:?} is there {times} times"));
     }
-    for element in made_up() {
+    for element in fabricated() {
         finding.violated(format!("{element:?} is there and was never sent"));
     }
     finding
@@ -82,28 +82,28 @@ mod tests {
     }
 
     #[test]
-    fn all_acknowledged_elements_are_there() {
+    fn accepts_complete_set() {
         let finding = check(&history(&[1, 2, 3], &[]), &found(&[3, 2, 1]));
         assert_eq!(finding.outcome, Outcome::Holds);
         assert_eq!(finding.looked_at, 3);
     }
 
     #[test]
-    fn an_unknown_insert_may_be_there_or_not() {
+    fn unknown_insert_may_be_present_or_absent() {
         let finding = check(&history(&[1], &[2, 3]), &found(&[1, 3]));
         assert_eq!(finding.outcome, Outcome::Holds);
         assert_eq!(finding.figures["unknown_and_there"], 1);
     }
 
     #[test]
-    fn a_lost_element_is_found() {
+    fn detects_lost_element() {
         let finding = check(&history(&[1, 2], &[]), &found(&[1]));
         assert_eq!(finding.outcome, Outcome::Violated);
         assert_eq!(finding.figures["lost"], 1);
     }
 
     #[test]
-    fn an_element_inserted_twice_is_found() {
+    fn detects_duplicate_element() {
         assert_eq!(
             check(&history(&[1], &[]), &found(&[1, 1])).outcome,
             Outcome::Violated
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_that_nobody_sent_is_found() {
+    fn detects_element_that_was_never_sent() {
         assert_eq!(
             check(&history(&[1], &[2]), &found(&[1, 7])).outcome,
             Outcome::Violated

@@ -38,8 +38,8 @@ impl Environment {
                 ensure!(paused.is_empty(), "paused: {paused:?}");
                 Ok(())
             }),
-            caught_up(self.subscriber.address, history, limit),
-            async { caught_up(standby.pg_address()?, history, limit).await },
+            read_when_caught_up(self.subscriber.address, history, limit),
+            async { read_when_caught_up(standby.pg_address()?, history, limit).await },
             Box::pin(self.restore(cluster, primary, limit)),
         );
         let slot = format!("SELECT s::text FROM pg_replication_slots s WHERE slot_name = '{SLOT}'");
@@ -127,23 +127,23 @@ impl Environment {
 }
 
 async fn write_through(name: &str, proxy: SocketAddr, limit: Duration) -> Result<()> {
-    let patience = Duration::from_secs(5);
+    let attempt_timeout = Duration::from_secs(5);
     wait_until(
         &format!("a write through {name} is acknowledged"),
         limit,
         || async {
-            let link = Route::Proxy(proxy).connect(patience).await?;
-            let inserted = link
-                .run("INSERT INTO jepsen_probe DEFAULT VALUES", patience)
+            let connection = Route::Proxy(proxy).connect(attempt_timeout).await?;
+            let inserted = connection
+                .run("INSERT INTO jepsen_probe DEFAULT VALUES", attempt_timeout)
                 .await;
-            inserted.map(drop).map_err(|failed| anyhow!("{}", failed.why()))
+            inserted.map(drop).map_err(|failed| anyhow!("{}", failed.message()))
         },
     )
     .await
 }
 
 /// Returns the server's rows as soon as no acknowledged row is missing, or after `limit`.
-async fn caught_up(server: SocketAddr, history: &History, limit: Duration) -> Result<BTreeMap<Element, u64>> {
+async fn read_when_caught_up(server: SocketAddr, history: &History, limit: Duration) -> Result<BTreeMap<Element, u64>> {
     let end = Instant::now() + limit;
     loop {
         let rows = read_set(server).await;

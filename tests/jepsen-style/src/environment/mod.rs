@@ -36,13 +36,13 @@ pub fn configure(lab: &Lab, builder: ClusterBuilder) -> Result<ClusterBuilder> {
 }
 
 /// The pooler's host. The agents need its address before they start.
-pub struct Announced {
+pub struct PoolerEndpoint {
     host: Host,
     port: u16,
 }
 
 /// Configures the pooler and the standby cluster's access on nodes that have not started yet.
-pub fn announce(cluster: &mut Cluster) -> Result<Announced> {
+pub fn configure_pooler(cluster: &mut Cluster) -> Result<PoolerEndpoint> {
     let (host, port) = (cluster.lab().host("pooler")?, cluster.lab().port_for(6432)?);
     let poolers = format!("pgbouncer = [\"host={} port={port} user=pgctl\"]", host.ip());
     for name in cluster.names() {
@@ -54,7 +54,7 @@ pub fn announce(cluster: &mut Cluster) -> Result<Announced> {
                 .push("host replication site all scram-sha-256".to_owned());
         }
     }
-    Ok(Announced { host, port })
+    Ok(PoolerEndpoint { host, port })
 }
 
 /// The running systems.
@@ -75,19 +75,19 @@ impl Environment {
     ///
     /// # Errors
     /// A program is not installed, or does not become ready.
-    pub async fn start(cluster: &Cluster, announced: Announced, proxy: SocketAddr) -> Result<Environment> {
+    pub async fn start(cluster: &Cluster, pooler_endpoint: PoolerEndpoint, proxy: SocketAddr) -> Result<Environment> {
         let lab = cluster.lab();
         let postgres = cluster.node("n1").config.postgres.as_ref();
         let bin_dir = postgres.context("n1 is a data node")?.bin_dir.clone();
         let primary = cluster.wait_for_primary(DEADLINE).await?;
         cluster.node(&primary).sql(&schema()).await?;
         let config = lab.dir().join("repository.toml").display().to_string();
-        fs::copy(cluster.config_of("n1"), &config).context("could not copy node.toml")?;
+        fs::copy(cluster.config_path("n1"), &config).context("could not copy node.toml")?;
         let generated = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
         let environment = Environment {
             standby_cluster: start_standby_cluster(cluster, &bin_dir).await?,
             subscriber: start_subscriber(cluster, &bin_dir).await?,
-            pooler: Pgbouncer::start(lab, announced.host, announced.port, proxy, &generated).await?,
+            pooler: Pgbouncer::start(lab, pooler_endpoint.host, pooler_endpoint.port, proxy, &generated).await?,
             restored: Server::new(lab, "restored", &bin_dir).await?,
             proxy,
             bin_dir,
@@ -139,8 +139,8 @@ impl Environment {
             .map(|node| (node.name().to_owned(), node.http_address()));
         Ok(Setup {
             actions,
-            cluster: Pgctl::of(cluster)?,
-            standby_cluster: Pgctl::of(&self.standby_cluster)?,
+            cluster: Pgctl::for_cluster(cluster)?,
+            standby_cluster: Pgctl::for_cluster(&self.standby_cluster)?,
             nodes: nodes.collect(),
             servers: cluster.pg_addresses(),
             standby_data: self.standby_cluster.node("n1").data_dir()?.to_owned(),

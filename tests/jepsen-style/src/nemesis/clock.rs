@@ -15,7 +15,7 @@ const JUMPS_S: [i64; 6] = [-2, 2, -3_600, 3_600, -200_000_000, 200_000_000];
 /// Controls the agents' clock offsets, if clock shifting is enabled.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clocks {
-    there: bool,
+    enabled: bool,
 }
 
 impl Clocks {
@@ -28,32 +28,32 @@ impl Clocks {
         let dir = cluster.lab().dir().to_owned();
         let (source, library) = (dir.join("shifted_clock.c"), dir.join("shifted_clock.so"));
         fs::write(&source, SOURCE).with_context(|| format!("cannot write {}", source.display()))?;
-        let done = Command::new("cc")
+        let output = Command::new("cc")
             .args(["-shared", "-fPIC", "-O2", "-o"])
             .args([&library, &source])
             .output()
             .context("cannot run cc")?;
-        if !done.status.success() {
+        if !output.status.success() {
             bail!(
                 "cc {}: {}",
                 source.display(),
-                String::from_utf8_lossy(&done.stderr).trim()
+                String::from_utf8_lossy(&output.stderr).trim()
             );
         }
         let names: Vec<String> = cluster.names();
         for name in names {
             let node = cluster.node_mut(&name);
-            let clock = clock_of(node).display().to_string();
+            let clock = offset_file(node).display().to_string();
             node.agent_env = vec![
                 ("LD_PRELOAD".to_owned(), library.display().to_string()),
                 ("PGCTL_JEPSEN_CLOCK".to_owned(), clock),
             ];
         }
-        Ok(Clocks { there: true })
+        Ok(Clocks { enabled: true })
     }
 
-    pub fn are_there(self) -> bool {
-        self.there
+    pub fn is_enabled(self) -> bool {
+        self.enabled
     }
 
     /// Shifts a node's clock. Returns a description with the node and the offset.
@@ -64,22 +64,22 @@ impl Clocks {
     }
 
     /// Resets a node's clock to the real time.
-    pub fn set_right(self, node: &Node) -> Result<()> {
+    pub fn reset(self, node: &Node) -> Result<()> {
         self.set(node, 0)
     }
 
     fn set(self, node: &Node, offset_s: i64) -> Result<()> {
-        if !self.there {
+        if !self.enabled {
             return Ok(());
         }
-        let clock = clock_of(node);
+        let clock = offset_file(node);
         // Write and rename, so that a concurrent reader sees either the old or the new offset.
-        let new = clock.with_extension("new");
-        fs::write(&new, offset_s.to_string()).with_context(|| format!("cannot write {}", new.display()))?;
-        fs::rename(&new, &clock).with_context(|| format!("cannot write {}", clock.display()))
+        let temp_file = clock.with_extension("new");
+        fs::write(&temp_file, offset_s.to_string()).with_context(|| format!("cannot write {}", temp_file.display()))?;
+        fs::rename(&temp_file, &clock).with_context(|| format!("cannot write {}", clock.display()))
     }
 }
 
-fn clock_of(node: &Node) -> PathBuf {
+fn offset_file(node: &Node) -> PathBuf {
     node.host().dir().join("clock")
 }

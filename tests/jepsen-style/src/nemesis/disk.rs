@@ -19,7 +19,7 @@ const FILLER: &str = ".filler";
 /// dies, because a process that waits for a frozen disk cannot be killed.
 ///
 /// Arguments: the mount point, the total time in milliseconds, the seconds per freeze, and the seconds between freezes.
-const STALL: &str = r#"
+const STALL_SCRIPT: &str = r#"
 trap '' HUP INT TERM
 end=$(($(date +%s%N) + $2 * 1000000))
 while [ "$(date +%s%N)" -lt "$end" ]; do
@@ -66,7 +66,7 @@ impl Disks {
         };
         for name in names {
             let node = cluster.node_mut(&name);
-            let disk = disk_of(node);
+            let disk = disk_path(node);
             fs::create_dir_all(&disk).with_context(|| format!("cannot make {}", disk.display()))?;
             if let Err(why) = mount_image(&images.join(format!("{name}.img")), &disk) {
                 eprintln!("jepsen: {name} has a disk that cannot stand still: {why:#}");
@@ -89,13 +89,13 @@ impl Disks {
     }
 
     /// Returns whether the nodes have their own disks.
-    pub fn are_there(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         !self.mounted.is_empty()
     }
 
     /// Returns whether the disks can be stalled.
     pub fn can_stall(&self) -> bool {
-        self.are_there() && self.stallable
+        self.is_enabled() && self.stallable
     }
 
     /// Allocates all free space on a node's disk.
@@ -104,13 +104,13 @@ impl Disks {
     ///
     /// Fails if the node has no disk of its own.
     pub fn fill(&self, node: &Node) -> Result<()> {
-        let disk = self.of(node)?;
+        let disk = self.mount_point(node)?;
         let filler = fs::File::create(disk.join(FILLER)).context("cannot make a filler")?;
         for slack in [0, 1 << 20, 8 << 20] {
             let stat = nix::sys::statvfs::statvfs(&disk).context("cannot ask for free space")?;
-            let room = (stat.blocks_free() * stat.fragment_size()).saturating_sub(slack);
+            let free_bytes = (stat.blocks_free() * stat.fragment_size()).saturating_sub(slack);
             // This fails if more data was written since `statvfs`.
-            if fallocate(&filler, FallocateFlags::empty(), 0, room as i64).is_ok() {
+            if fallocate(&filler, FallocateFlags::empty(), 0, free_bytes as i64).is_ok() {
                 return Ok(());
             }
         }
@@ -123,20 +123,20 @@ impl Disks {
     ///
     /// Fails if the node has no disk that can be stalled.
     pub fn stall(&mut self, node: &Node, stall: Stall, time: Duration) -> Result<()> {
-        let disk = self.of(node)?;
+        let disk = self.mount_point(node)?;
         if !self.stallable {
             bail!("the disk of {} cannot be stopped", node.name());
         }
-        let all = format!("{}", time.as_millis());
-        let whole = format!("{:.3}", time.as_secs_f64());
-        let (stop, between) = match stall {
-            Stall::Hung => (whole.as_str(), "1"),
+        let total_ms = format!("{}", time.as_millis());
+        let total_s = format!("{:.3}", time.as_secs_f64());
+        let (freeze_s, pause_s) = match stall {
+            Stall::Hung => (total_s.as_str(), "1"),
             Stall::Slow => ("0.2", "0.02"),
         };
         let child = Command::new("setsid")
-            .args(["--wait", "sh", "-c", STALL, "stall"])
+            .args(["--wait", "sh", "-c", STALL_SCRIPT, "stall"])
             .arg(&disk)
-            .args([&all, stop, between])
+            .args([&total_ms, freeze_s, pause_s])
             .stdin(Stdio::null())
             .spawn()
             .context("cannot run setsid")?;
@@ -145,11 +145,11 @@ impl Disks {
     }
 
     /// Waits until all stalls have ended, and frees the space on all filled disks.
-    pub fn relieve(&mut self) -> Result<()> {
+    pub fn heal(&mut self) -> Result<()> {
         for mut stall in self.stalls.drain(..) {
-            let ended = stall.wait().context("cannot wait for a disk to go on")?;
-            if !ended.success() {
-                bail!("a disk could not be stopped: {ended}");
+            let status = stall.wait().context("cannot wait for a disk to go on")?;
+            if !status.success() {
+                bail!("a disk could not be stopped: {status}");
             }
         }
         for disk in &self.mounted {
@@ -163,8 +163,8 @@ impl Disks {
         Ok(())
     }
 
-    fn of(&self, node: &Node) -> Result<PathBuf> {
-        let disk = disk_of(node);
+    fn mount_point(&self, node: &Node) -> Result<PathBuf> {
+        let disk = disk_path(node);
         if !self.mounted.contains(&disk) {
             bail!("{} has no disk of its own", node.name());
         }
@@ -179,8 +179,8 @@ pub fn remove_set_aside(data: &Path) -> Result<()> {
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned();
-    let beside = data.parent().unwrap_or(Path::new("/"));
-    for entry in fs::read_dir(beside).into_iter().flatten().flatten() {
+    let parent_dir = data.parent().unwrap_or(Path::new("/"));
+    for entry in fs::read_dir(parent_dir).into_iter().flatten().flatten() {
         if entry
             .file_name()
             .to_string_lossy()
@@ -193,29 +193,29 @@ pub fn remove_set_aside(data: &Path) -> Result<()> {
     Ok(())
 }
 
-fn disk_of(node: &Node) -> PathBuf {
+fn disk_path(node: &Node) -> PathBuf {
     node.host().dir().join("disk")
 }
 
-fn mount_image(image: &Path, at: &Path) -> Result<()> {
+fn mount_image(image: &Path, path: &Path) -> Result<()> {
     run("truncate", &["--size", SIZE], image)?;
     // Reserve no blocks for root, so that a full disk is full for root as well.
     run("mkfs.ext4", &["-q", "-F", "-m", "0"], image)?;
     let image = image.display().to_string();
-    run("mount", &["-o", "loop,discard", &image], at)?;
-    run("fsfreeze", &["-f"], at)?;
-    run("fsfreeze", &["-u"], at)
+    run("mount", &["-o", "loop,discard", &image], path)?;
+    run("fsfreeze", &["-f"], path)?;
+    run("fsfreeze", &["-u"], path)
 }
 
-fn run(program: &str, args: &[&str], at: &Path) -> Result<()> {
-    let done = Command::new(program).args(args).arg(at).output();
-    let done = done.with_context(|| format!("cannot run {program}"))?;
-    if !done.status.success() {
+fn run(program: &str, args: &[&str], path: &Path) -> Result<()> {
+    let output = Command::new(program).args(args).arg(path).output();
+    let output = output.with_context(|| format!("cannot run {program}"))?;
+    if !output.status.success() {
         bail!(
             "{program} {} {}: {}",
             args.join(" "),
-            at.display(),
-            String::from_utf8_lossy(&done.stderr).trim()
+            path.display(),
+            String::from_utf8_lossy(&output.stderr).trim()
         );
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! The list of faults and their requirements.
 
-use super::machine::Machine;
+use super::capabilities::Capabilities;
 use std::time::Duration;
 
 /// A category of faults. Two simultaneous faults always belong to different families.
@@ -78,7 +78,7 @@ faults! {
     Loss "loss" Partition "a part of all packets to and from a node is lost"
     SlowLink "slow-link" Partition "a node gets 1,000 kbit/s, with queues"
     Delay "delay" Partition "packets to a node arrive late"
-    LateAnswers "late-answers" Partition "what is answered to a node's renewals arrives seconds late, then it is cut off"
+    LateReplies "late-answers" Partition "what is answered to a node's renewals arrives seconds late, then it is cut off"
     Amnesia "amnesia" Partition "a node is cut off from the others, whose agents, but for the Raft leader's, are killed and started"
     DiskFull "disk-full" Disk "the disk of a node, data and state, is full"
     HungDisk "hung-disk" Disk "nothing can be written to the disk of a node, data and state"
@@ -89,7 +89,7 @@ faults! {
     WipeNode "wipe-node" Operator "a standby loses its disk, and comes back as a new member"
     AddRemove "add-remove" Operator "a node is added, and removed again"
     PauseCluster "pause-cluster" Operator "pgctl pause, and resume"
-    PromoteByHand "promote-by-hand" Operator "somebody promotes a standby past the agents; half of the time its own is dead"
+    ManualPromote "promote-by-hand" Operator "somebody promotes a standby past the agents; half of the time its own is dead"
     Timing "timing" Settings "the lease's terms change to another profile, and back"
     SyncStandbys "sync-standbys" Settings "commits wait for one more standby, and back"
     SyncMode "sync-mode" Settings "quorum mode becomes strict, and back"
@@ -122,7 +122,7 @@ impl Family {
 
 impl Fault {
     /// Returns whether the fault is never combined with another, because it is slow and leaves little else to disrupt.
-    pub fn stands_alone(self) -> bool {
+    pub fn is_exclusive(self) -> bool {
         matches!(
             self,
             Fault::WipeNode | Fault::AddRemove | Fault::PowerCutAll | Fault::RestartAgents
@@ -130,18 +130,18 @@ impl Fault {
     }
 
     /// Returns how long the fault must last to have any effect.
-    pub fn least_hold(self) -> Duration {
+    pub fn min_duration(self) -> Duration {
         match self {
             // The replies must fall behind, and both a lease and a promise must expire.
-            Fault::LateAnswers => Duration::from_secs(8),
+            Fault::LateReplies => Duration::from_secs(8),
             Fault::Amnesia => Duration::from_secs(6),
             _ => Duration::ZERO,
         }
     }
 
     /// Returns the requirement that this machine or cluster does not meet, or `None` if the fault can be injected.
-    pub fn lacks(self, machine: &Machine) -> Option<&'static str> {
-        let needs = |there: bool, what: &'static str| (!there).then_some(what);
+    pub fn missing_requirement(self, machine: &Capabilities) -> Option<&'static str> {
+        let needs = |available: bool, requirement: &'static str| (!available).then_some(requirement);
         match self {
             Fault::Ring => needs(machine.network && machine.nodes >= 5, "a network and 5 nodes"),
             Fault::Delay => needs(machine.network && machine.netem, "a kernel with netem"),
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_families_and_of_faults_may_be_mixed() {
+    fn accepts_mixed_fault_and_family_names() {
         let chosen = choose(&names(&["disk", "kill-agent", "disk-full"])).expect("all exist");
         assert_eq!(
             chosen,
@@ -224,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_refused_with_those_that_exist() {
-        let said = choose(&names(&["meteor"])).expect_err("no such thing");
-        assert!(said.contains("meteor") && said.contains("power-cut"), "{said}");
+    fn unknown_name_error_lists_valid_names() {
+        let message = choose(&names(&["meteor"])).expect_err("no such thing");
+        assert!(message.contains("meteor") && message.contains("power-cut"), "{message}");
     }
 
     #[test]
-    fn a_name_means_one_fault_or_one_family() {
+    fn fault_and_family_names_are_distinct() {
         for fault in Fault::ALL {
             assert!(Family::ALL.iter().all(|family| family.name() != fault.name()));
         }

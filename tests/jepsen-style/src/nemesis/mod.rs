@@ -3,18 +3,18 @@
 mod clock;
 mod disk;
 mod fault;
-mod machine;
-mod make;
+mod capabilities;
+mod inject;
 mod network;
 mod operator;
 pub mod overload;
 mod process;
 mod schedule;
-mod whom;
+mod targets;
 
 pub use clock::Clocks;
 pub use disk::{Disks, remove_set_aside};
 pub use fault::{Family, Fault, choose};
-pub use machine::Machine;
-pub use make::{Made, Nemesis, panics};
-pub use schedule::{Planned, Rest, Step, Whom, around_deadlines, schedule};
+pub use capabilities::Capabilities;
+pub use inject::{InjectedFault, Nemesis, panics};
+pub use schedule::{PlannedFault, Rest, Step, TargetRole, around_deadlines, schedule};

@@ -2,14 +2,14 @@
 
 use super::fault::Fault;
 use anyhow::{Result, bail};
-use lab::{Cluster, End, Shape};
+use lab::{Cluster, NetworkEndpoint, Shape};
 
 /// Injects a network fault that targets `node`. Returns a description of the affected nodes.
-pub fn make(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<String> {
+pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<String> {
     let names: Vec<&str> = cluster.nodes().iter().map(lab::Node::name).collect();
     let others: Vec<&str> = names.iter().copied().filter(|name| *name != node).collect();
     let other = others[(pick % others.len() as u64) as usize];
-    let end = || cluster.node(node).host().end();
+    let endpoint = || cluster.node(node).host().endpoint();
     match fault {
         Fault::Isolate | Fault::Flapping => cluster.isolate(node)?,
         Fault::IsolatePeers => cluster.isolate_from_peers(node)?,
@@ -33,20 +33,20 @@ pub fn make(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<St
             // The target node is in the minority.
             let minority = (names.len() - 1) / 2;
             let rotated = others.iter().cycle().skip((pick % others.len() as u64) as usize);
-            let mut small: Vec<&str> = vec![node];
-            small.extend(rotated.take(minority.saturating_sub(1)));
-            for a in &small {
-                for b in names.iter().filter(|name| !small.contains(name)) {
+            let mut minority_nodes: Vec<&str> = vec![node];
+            minority_nodes.extend(rotated.take(minority.saturating_sub(1)));
+            for a in &minority_nodes {
+                for b in names.iter().filter(|name| !minority_nodes.contains(name)) {
                     cluster.cut(a, b)?;
                 }
             }
-            return Ok(format!("{} | the others", small.join(", ")));
+            return Ok(format!("{} | the others", minority_nodes.join(", ")));
         }
         Fault::Ring => {
             for (i, a) in names.iter().enumerate() {
                 for (j, b) in names.iter().enumerate().skip(i + 1) {
-                    let neighbours = j - i == 1 || j - i == names.len() - 1;
-                    if !neighbours {
+                    let adjacent = j - i == 1 || j - i == names.len() - 1;
+                    if !adjacent {
                         cluster.cut(a, b)?;
                     }
                 }
@@ -56,21 +56,21 @@ pub fn make(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<St
         Fault::Loss => {
             let percent = 10 + (pick % 31) as u8;
             let network = cluster.lab().network()?;
-            network.lose(end()?, End::Any, percent)?;
-            network.lose(End::Any, end()?, percent)?;
+            network.drop_randomly(endpoint()?, NetworkEndpoint::Any, percent)?;
+            network.drop_randomly(NetworkEndpoint::Any, endpoint()?, percent)?;
             return Ok(format!("{node}, {percent} %"));
         }
         Fault::SlowLink => cluster
             .lab()
             .network()?
-            .shape(&end()?, Shape::Rate { kbit: 1_000 })?,
-        Fault::LateAnswers => cluster
+            .shape(&endpoint()?, Shape::Rate { kbit: 1_000 })?,
+        Fault::LateReplies => cluster
             .lab()
             .network()?
-            .shape(&end()?, Shape::Datagrams { bytes: 150 })?,
+            .shape(&endpoint()?, Shape::Datagrams { bytes: 150 })?,
         Fault::Delay => {
             let ms = 20 + (pick % 200) as u32;
-            cluster.lab().network()?.shape(&end()?, Shape::Delay { ms })?;
+            cluster.lab().network()?.shape(&endpoint()?, Shape::Delay { ms })?;
             return Ok(format!("{node}, {ms} ms"));
         }
         _ => bail!("{} is no fault of the network", fault.name()),

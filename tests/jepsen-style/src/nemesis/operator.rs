@@ -9,16 +9,16 @@ use std::{fmt, fs};
 use tokio::time::{sleep, timeout};
 
 /// The timeout for one command.
-const ORDER: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timeout for operations that a healthy cluster completes quickly.
-const SOON: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The action that undoes a fault after all other faults are healed.
 #[derive(Clone, Debug)]
 pub enum Undo {
     /// Runs `pgctl` with these arguments.
-    Order(Vec<String>),
+    Pgctl(Vec<String>),
     /// Removes this member.
     Remove(String),
 }
@@ -26,7 +26,7 @@ pub enum Undo {
 impl fmt::Display for Undo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Undo::Order(words) => write!(f, "pgctl {}", words.join(" ")),
+            Undo::Pgctl(args) => write!(f, "pgctl {}", args.join(" ")),
             Undo::Remove(name) => write!(f, "the removal of {name}"),
         }
     }
@@ -37,32 +37,32 @@ impl fmt::Display for Undo {
 /// # Errors
 ///
 /// Fails if the command fails or times out.
-pub async fn order(cluster: &Cluster, words: &[&str]) -> Result<()> {
-    let given = timeout(ORDER, cluster.pgctl_ok(words)).await;
-    given
-        .with_context(|| format!("pgctl {} took longer than {ORDER:?}", words.join(" ")))?
+pub async fn run_pgctl(cluster: &Cluster, args: &[&str]) -> Result<()> {
+    let result = timeout(COMMAND_TIMEOUT, cluster.pgctl_ok(args)).await;
+    result
+        .with_context(|| format!("pgctl {} took longer than {COMMAND_TIMEOUT:?}", args.join(" ")))?
         .map(drop)
 }
 
 /// Picks a timing profile other than the run's. `wan` is picked less often, because its failover takes ten seconds.
-fn other_terms(profile: &str, pick: u64) -> &'static str {
+fn other_profile(profile: &str, pick: u64) -> &'static str {
     let all = ["lan-fast", "default", "lan-fast", "default", "wan"];
     let others: Vec<&str> = all.into_iter().filter(|name| *name != profile).collect();
     others[(pick % others.len() as u64) as usize]
 }
 
 /// Injects an operator or settings fault. Returns a description of the target and the action that undoes the fault.
-pub async fn make(
+pub async fn inject(
     cluster: &mut Cluster,
     fault: Fault,
     node: &str,
     pick: u64,
     profile: &str,
 ) -> Result<(String, Option<Undo>)> {
-    let set = async |cluster: &Cluster, change: &str, back: &str| {
-        order(cluster, &["config", "set", change]).await?;
-        let undo = ["config", "set", back].map(str::to_owned).to_vec();
-        Ok((change.to_owned(), Some(Undo::Order(undo))))
+    let set = async |cluster: &Cluster, change: &str, revert: &str| {
+        run_pgctl(cluster, &["config", "set", change]).await?;
+        let undo = ["config", "set", revert].map(str::to_owned).to_vec();
+        Ok((change.to_owned(), Some(Undo::Pgctl(undo))))
     };
     match fault {
         Fault::Switchover => {
@@ -70,8 +70,8 @@ pub async fn make(
             let others = cluster.data_nodes().map(lab::Node::name);
             let others: Vec<&str> = others.filter(|name| *name != primary).collect();
             let target = others[(pick % others.len() as u64) as usize];
-            let done = order(cluster, &["switchover", "--to", target, "--yes"]).await;
-            done.with_context(|| format!("from {primary} to {target}"))?;
+            let result = run_pgctl(cluster, &["switchover", "--to", target, "--yes"]).await;
+            result.with_context(|| format!("from {primary} to {target}"))?;
             Ok((format!("{primary} to {target}"), None))
         }
         Fault::RestartAgents => {
@@ -84,32 +84,32 @@ pub async fn make(
         }
         Fault::AddRemove => {
             let name = format!("x{}", pick % 100_000);
-            let mut spare = cluster.spare(&name)?;
+            let mut spare = cluster.new_spare_node(&name)?;
             let peer = spare.peer_address().to_string();
             // Clients do not know the new node's address, so it must not become primary.
-            order(
+            run_pgctl(
                 cluster,
                 &["member", "add", &name, "--peer", &peer, "--nofailover"],
             )
             .await?;
             let started = spare.start().await;
-            cluster.take_in(spare);
+            cluster.add_node(spare);
             started?;
             Ok((name.clone(), Some(Undo::Remove(name))))
         }
         Fault::PauseCluster => {
-            order(cluster, &["pause", "--reason", "jepsen"]).await?;
+            run_pgctl(cluster, &["pause", "--reason", "jepsen"]).await?;
             Ok((
                 "everybody".to_owned(),
-                Some(Undo::Order(vec!["resume".to_owned()])),
+                Some(Undo::Pgctl(vec!["resume".to_owned()])),
             ))
         }
-        Fault::PromoteByHand => {
-            let name = promote_by_hand(cluster, node, pick).await?;
+        Fault::ManualPromote => {
+            let name = promote_manually(cluster, node, pick).await?;
             Ok((name, None))
         }
         Fault::Timing => {
-            let other = other_terms(profile, pick);
+            let other = other_profile(profile, pick);
             set(cluster, &format!("timing={other}"), &format!("timing={profile}")).await
         }
         Fault::SyncStandbys => set(cluster, "sync_standbys=2", "sync_standbys=1").await,
@@ -123,7 +123,7 @@ async fn restart_agents(cluster: &mut Cluster) -> Result<()> {
     let names: Vec<String> = cluster.names();
     for name in names {
         cluster.node(&name).signal_agent(Signal::SIGTERM)?;
-        wait_until("the agent has ended", SOON, || async {
+        wait_until("the agent has ended", RETRY_TIMEOUT, || async {
             match cluster.node(&name).agent_pid() {
                 None => Ok(()),
                 Some(pid) => bail!("{pid} still runs"),
@@ -138,27 +138,27 @@ async fn restart_agents(cluster: &mut Cluster) -> Result<()> {
 
 /// Calls `pg_promote()` on `node`, or on another standby if `node` is the primary. The promoted server must not
 /// acknowledge any write.
-async fn promote_by_hand(cluster: &Cluster, node: &str, pick: u64) -> Result<String> {
+async fn promote_manually(cluster: &Cluster, node: &str, pick: u64) -> Result<String> {
     let primary = cluster.primary().await?;
     let standbys: Vec<&lab::Node> = cluster.data_nodes().filter(|it| it.name() != primary).collect();
     let named = standbys.iter().find(|it| it.name() == node);
     let standby = named.unwrap_or(&standbys[(pick % standbys.len() as u64) as usize]);
     let server = standby.pg_address()?;
-    let alone = (pick / 7).is_multiple_of(2);
-    if alone {
+    let without_agent = (pick / 7).is_multiple_of(2);
+    if without_agent {
         standby.signal_agent(Signal::SIGKILL)?;
     }
     // Do not wait for the promotion, because the agent would stop the server before it could reply.
-    let promoted = timeout(ORDER, lab::sql::value(server, "SELECT pg_promote(false)")).await;
+    let promoted = timeout(COMMAND_TIMEOUT, lab::sql::value(server, "SELECT pg_promote(false)")).await;
     promoted.context("pg_promote() does not answer")??;
-    let agent = if alone { ", without an agent" } else { "" };
+    let agent = if without_agent { ", without an agent" } else { "" };
     Ok(format!("{}{agent}", standby.name()))
 }
 
 /// Deletes a standby's data and state. Waits until all nodes are in sync first, because losing two copies at once would
 /// lose data.
 async fn wipe(cluster: &mut Cluster, node: &str) -> Result<()> {
-    let primary = cluster.wait_all_in_sync(ORDER).await?;
+    let primary = cluster.wait_all_in_sync(COMMAND_TIMEOUT).await?;
     if primary == node || cluster.node(node).is_witness() {
         bail!("{node} is no standby at this moment");
     }
@@ -168,8 +168,8 @@ async fn wipe(cluster: &mut Cluster, node: &str) -> Result<()> {
         victim.data_dir()?.to_owned(),
     );
     victim.power_off()?;
-    for folder in [state, data] {
-        fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()))?;
+    for dir in [state, data] {
+        fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
     }
     Ok(())
 }
@@ -177,23 +177,23 @@ async fn wipe(cluster: &mut Cluster, node: &str) -> Result<()> {
 /// Undoes an operator or settings fault.
 pub async fn undo(cluster: &mut Cluster, undo: &Undo) -> Result<()> {
     match undo {
-        Undo::Order(words) => {
-            let words: Vec<&str> = words.iter().map(String::as_str).collect();
-            wait_until(&format!("pgctl {}", words.join(" ")), SOON, || {
-                order(cluster, &words)
+        Undo::Pgctl(args) => {
+            let args: Vec<&str> = args.iter().map(String::as_str).collect();
+            wait_until(&format!("pgctl {}", args.join(" ")), RETRY_TIMEOUT, || {
+                run_pgctl(cluster, &args)
             })
             .await
         }
         Undo::Remove(name) => {
-            let this = &*cluster;
-            let orders: [&[&str]; 2] = [
+            let cluster_ref = &*cluster;
+            let commands: [&[&str]; 2] = [
                 &["member", "maintenance", name, "on"],
                 &["member", "remove", name, "--yes"],
             ];
-            for words in orders {
-                wait_until(&format!("pgctl {}", words.join(" ")), SOON, || order(this, words)).await?;
+            for args in commands {
+                wait_until(&format!("pgctl {}", args.join(" ")), RETRY_TIMEOUT, || run_pgctl(cluster_ref, args)).await?;
             }
-            drop(cluster.take_out(name));
+            drop(cluster.remove_node(name));
             Ok(())
         }
     }

@@ -39,12 +39,12 @@ pub async fn run(cluster: &Cluster, duration: Duration) -> Result<Observations> 
     primary
         .sql("CREATE TABLE overload_bulk (id int PRIMARY KEY, payload text)")
         .await?;
-    let mut seen = Observations::default();
+    let mut observations = Observations::default();
     let (sender, mut results) = mpsc::unbounded_channel();
     // Dropping the set kills the commands.
     let mut tasks = JoinSet::new();
     for (name, pause, mut command) in loads(cluster, primary)? {
-        seen.completed.insert(name, 0);
+        observations.completed.insert(name, 0);
         command.stdin(Stdio::null()).kill_on_drop(true);
         let sender = sender.clone();
         tasks.spawn(async move {
@@ -60,10 +60,10 @@ pub async fn run(cluster: &Cluster, duration: Duration) -> Result<Observations> 
     let end = Instant::now() + duration;
     while Instant::now() < end {
         check_free_space(cluster.lab().dir())?;
-        seen.load_averages.push(load_average()?);
+        observations.load_averages.push(load_average()?);
         for node in cluster.nodes() {
             if let Some(leader) = raft_leader(node).await {
-                seen.leaders
+                observations.leaders
                     .entry(node.name().to_owned())
                     .or_default()
                     .push(leader);
@@ -74,13 +74,13 @@ pub async fn run(cluster: &Cluster, duration: Duration) -> Result<Observations> 
     tasks.shutdown().await;
     while let Ok((name, result)) = results.try_recv() {
         match result {
-            Ok(()) => *seen.completed.entry(name).or_default() += 1,
+            Ok(()) => *observations.completed.entry(name).or_default() += 1,
             Err(error) => {
-                seen.last_errors.insert(name, format!("{error:#}"));
+                observations.last_errors.insert(name, format!("{error:#}"));
             }
         }
     }
-    Ok(seen)
+    Ok(observations)
 }
 
 fn loads(cluster: &Cluster, primary: &Node) -> Result<Vec<Load>> {

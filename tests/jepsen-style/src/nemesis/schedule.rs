@@ -10,7 +10,7 @@ const SUSPENSION_MS: u64 = 10_000;
 
 /// The role of a fault's target. It is resolved to a node when the fault is injected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Whom {
+pub enum TargetRole {
     /// The node that reports itself as primary.
     Primary,
     /// One of the other data nodes.
@@ -23,9 +23,9 @@ pub enum Whom {
 
 /// One fault of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedFault {
     pub fault: Fault,
-    pub whom: Whom,
+    pub target_role: TargetRole,
     /// A random number for any further choices.
     pub pick: u64,
 }
@@ -42,7 +42,7 @@ pub enum Rest {
 /// One step of the schedule: one or two simultaneous faults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    pub faults: Vec<Planned>,
+    pub faults: Vec<PlannedFault>,
     /// How long the faults last.
     pub hold: Duration,
     /// The wait before the next step.
@@ -58,11 +58,11 @@ pub fn schedule(mut rng: Rng, faults: Vec<Fault>) -> impl Iterator<Item = Step> 
             deck = shuffled(&faults, &mut rng);
         }
         let first = deck.pop()?;
-        let mut step = vec![planned(first, &mut rng)];
-        if rng.chance(30) && !first.stands_alone() {
-            let fits = |other: &Fault| !other.stands_alone() && other.family() != first.family();
+        let mut step = vec![plan_fault(first, &mut rng)];
+        if rng.chance(30) && !first.is_exclusive() {
+            let fits = |other: &Fault| !other.is_exclusive() && other.family() != first.family();
             if let Some(at) = deck.iter().position(fits) {
-                step.push(planned(deck.remove(at), &mut rng));
+                step.push(plan_fault(deck.remove(at), &mut rng));
             }
         }
         let hold = match rng.below(10) {
@@ -97,16 +97,16 @@ pub fn around_deadlines(step: Step, timing: &Timing) -> Step {
     }
 }
 
-fn planned(fault: Fault, rng: &mut Rng) -> Planned {
-    let whom = match rng.below(100) {
-        0..50 => Whom::Primary,
-        50..70 => Whom::Standby,
-        70..85 => Whom::RaftLeader,
-        _ => Whom::Any,
+fn plan_fault(fault: Fault, rng: &mut Rng) -> PlannedFault {
+    let target_role = match rng.below(100) {
+        0..50 => TargetRole::Primary,
+        50..70 => TargetRole::Standby,
+        70..85 => TargetRole::RaftLeader,
+        _ => TargetRole::Any,
     };
-    Planned {
+    PlannedFault {
         fault,
-        whom,
+        target_role,
         pick: rng.next(),
     }
 }
@@ -124,14 +124,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_makes_the_same_schedule() {
+    fn same_seed_produces_same_schedule() {
         let first = |seed| -> Vec<Step> { schedule(Rng::new(seed), Fault::ALL.to_vec()).take(100).collect() };
         assert_eq!(first(1), first(1));
         assert_ne!(first(1), first(2));
     }
 
     #[test]
-    fn every_fault_comes() {
+    fn schedule_includes_every_fault() {
         let steps = schedule(Rng::new(3), Fault::ALL.to_vec()).take(Fault::ALL.len());
         let mut seen: Vec<Fault> = steps
             .flat_map(|step| step.faults)
@@ -143,13 +143,13 @@ mod tests {
     }
 
     #[test]
-    fn two_at_a_time_are_of_different_families_and_some_are_never_two() {
+    fn paired_faults_are_compatible() {
         let mut pairs = 0;
         for step in schedule(Rng::new(4), Fault::ALL.to_vec()).take(1_000) {
             if let [a, b] = step.faults.as_slice() {
                 pairs += 1;
                 assert_ne!(a.fault.family(), b.fault.family());
-                assert!(!a.fault.stands_alone() && !b.fault.stands_alone());
+                assert!(!a.fault.is_exclusive() && !b.fault.is_exclusive());
             }
         }
         assert!(pairs > 100, "only {pairs} pairs");

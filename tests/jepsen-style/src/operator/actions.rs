@@ -112,9 +112,9 @@ async fn temporarily(session: &Session, command: &[&str], hold: Duration, undo: 
     session.undo(undo).await;
 }
 
-async fn on_standby_cluster(session: &Session, words: &[&str]) {
+async fn on_standby_cluster(session: &Session, args: &[&str]) {
     session
-        .call(&session.setup().standby_cluster, Purpose::Main, words, None)
+        .call(&session.setup().standby_cluster, Purpose::Main, args, None)
         .await;
 }
 
@@ -150,7 +150,7 @@ async fn time_in(session: &Session, seconds: i64) -> Option<String> {
 async fn await_or_cancel(session: &Session, field: &str, cancel: &[&str]) {
     sleep(Duration::from_secs(2)).await;
     let absent = || async { absent_from_status(session, &[field]).await.ok() };
-    if session.watch(Duration::from_secs(20), absent).await.is_none() {
+    if session.poll_for(Duration::from_secs(20), absent).await.is_none() {
         cancel_scheduled(session, field, cancel).await;
     }
 }
@@ -163,7 +163,7 @@ async fn cancel_scheduled(session: &Session, field: &str, cancel: &[&str]) {
         absent_from_status(session, &[field]).await
     };
     session
-        .insist(&format!("the {field} is canceled"), canceled)
+        .retry_until_ok(&format!("the {field} is canceled"), canceled)
         .await;
 }
 
@@ -203,7 +203,7 @@ async fn failover(session: &Session, rng: &mut Rng) {
     let target = standby(session, rng).await;
     let no_primary =
         || async { (standbys(session).await.len() == session.setup().nodes.len()).then_some(()) };
-    if session.watch(Duration::from_secs(12), no_primary).await.is_some() {
+    if session.poll_for(Duration::from_secs(12), no_primary).await.is_some() {
         sleep(Duration::from_millis(rng.between(0, 3_000))).await;
     }
     session.run(&["failover", "--yes", "--to", &target]).await;
@@ -250,12 +250,12 @@ async fn rollout(session: &Session, rng: &mut Rng) {
         ensure!(phase.is_empty(), "its phase is \"{phase}\"");
         Ok(())
     };
-    session.insist("the rollout has ended", ended).await;
+    session.retry_until_ok("the rollout has ended", ended).await;
 }
 
 async fn restore(session: &Session, node: &str, rng: &mut Rng) {
     let time = time_in(session, -(rng.between(2, 10) as i64)).await;
-    let mut words = vec!["restore", "--in-place", "--yes"];
+    let mut args = vec!["restore", "--in-place", "--yes"];
     match &time {
         Some(time) if rng.chance(50) => {
             // The target must be archived. Only the primary accepts this statement.
@@ -267,12 +267,12 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
                 .await;
             }
             sleep(Duration::from_secs(1)).await;
-            words.extend(["--to-time", time]);
+            args.extend(["--to-time", time]);
         }
-        _ => words.push("--to-immediate"),
+        _ => args.push("--to-immediate"),
     }
     if rng.chance(30) {
-        words.extend(["--node", node]);
+        args.extend(["--node", node]);
     }
     // Writes are unavailable until the abort, so the restore gets only a part of the budget.
     let limit = Duration::from_millis(if rng.chance(30) {
@@ -281,7 +281,7 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
         20_000
     });
     session
-        .call(&session.setup().cluster, Purpose::Main, &words, Some(limit))
+        .call(&session.setup().cluster, Purpose::Main, &args, Some(limit))
         .await;
     sleep(Duration::from_millis(rng.between(0, 2_000))).await;
     let aborted = || async {
@@ -291,7 +291,7 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
         ensure!(phase.is_empty(), "its phase is \"{phase}\"");
         Ok(())
     };
-    session.insist("the restore is aborted", aborted).await;
+    session.retry_until_ok("the restore is aborted", aborted).await;
 }
 
 async fn upgrade(session: &Session, rng: &mut Rng) {
@@ -314,7 +314,7 @@ async fn upgrade(session: &Session, rng: &mut Rng) {
             ["following", "ready", ""].contains(&phase.as_str()).then_some(())
         };
         sleep(Duration::from_secs(2)).await;
-        session.watch(limit, ready).await;
+        session.poll_for(limit, ready).await;
     }
     let aborted = || async {
         session.support(&["upgrade", "abort", "--yes"]).await;
@@ -322,7 +322,7 @@ async fn upgrade(session: &Session, rng: &mut Rng) {
         ensure!(phase.is_empty(), "its phase is \"{phase}\"");
         Ok(())
     };
-    session.insist("the upgrade is aborted", aborted).await;
+    session.retry_until_ok("the upgrade is aborted", aborted).await;
 }
 
 /// Pauses or cancels another action's procedure. If there is none, a rolling restart provides one.
@@ -335,11 +335,11 @@ async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
     };
     // This records an error in the log if `pgctl` lacks the command.
     session.support(&["procedure", "list"]).await;
-    if let Some(id) = session.watch(Duration::from_secs(3), any).await {
+    if let Some(id) = session.poll_for(Duration::from_secs(3), any).await {
         return control(session, &id, cancel, hold).await;
     }
     tokio::join!(session.support(&["restart", "--yes"]), async {
-        if let Some(id) = session.watch(Duration::from_secs(10), any).await {
+        if let Some(id) = session.poll_for(Duration::from_secs(10), any).await {
             control(session, &id, cancel, hold).await;
         }
     });
@@ -360,5 +360,5 @@ async fn control(session: &Session, id: &str, cancel: bool, hold: Duration) {
             None => Ok(()),
         }
     };
-    session.insist("the procedure is resumed", resumed).await;
+    session.retry_until_ok("the procedure is resumed", resumed).await;
 }

@@ -83,7 +83,7 @@ pub fn choose(names: &[String]) -> Result<Vec<Action>, String> {
 
 /// One entry of the operator's schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedAction {
     pub action: Action,
     /// The delay before it starts.
     pub delay: Duration,
@@ -94,15 +94,15 @@ pub struct Planned {
 }
 
 /// An endless schedule in which every kind occurs before any repeats.
-pub fn schedule(mut rng: Rng, actions: Vec<Action>) -> impl Iterator<Item = Planned> {
-    let mut left = Vec::new();
+pub fn schedule(mut rng: Rng, actions: Vec<Action>) -> impl Iterator<Item = PlannedAction> {
+    let mut remaining = Vec::new();
     std::iter::from_fn(move || {
-        if left.is_empty() {
-            left.clone_from(&actions);
+        if remaining.is_empty() {
+            remaining.clone_from(&actions);
         }
-        let index = rng.below(left.len() as u64) as usize;
-        Some(Planned {
-            action: (index < left.len()).then(|| left.swap_remove(index))?,
+        let index = rng.below(remaining.len() as u64) as usize;
+        Some(PlannedAction {
+            action: (index < remaining.len()).then(|| remaining.swap_remove(index))?,
             delay: Duration::from_millis(rng.between(200, 3_000)),
             overlaps: rng.chance(70),
             seed: rng.next(),
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_seed_determines_the_schedule_and_every_kind_occurs() {
-        let round = |seed| -> Vec<Planned> {
+        let round = |seed| -> Vec<PlannedAction> {
             let schedule = schedule(Rng::new(seed), Action::ALL.to_vec());
             schedule.take(Action::ALL.len()).collect()
         };

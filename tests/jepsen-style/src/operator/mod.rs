@@ -70,9 +70,9 @@ async fn dispatch(shared: Arc<Shared>, rng: Rng) -> Result<()> {
     let mut running: Vec<Action> = Vec::new();
     'schedule: for planned in kind::schedule(rng, shared.setup.actions.clone()) {
         loop {
-            while let Some(done) = tasks.try_join_next() {
-                let done = done.context("an action panicked")?;
-                running.retain(|action| *action != done);
+            while let Some(finished) = tasks.try_join_next() {
+                let finished = finished.context("an action panicked")?;
+                running.retain(|action| *action != finished);
             }
             if shared.stopping.load(Ordering::Relaxed) {
                 break 'schedule;
@@ -91,8 +91,8 @@ async fn dispatch(shared: Arc<Shared>, rng: Rng) -> Result<()> {
             planned.action
         });
     }
-    while let Some(done) = tasks.join_next().await {
-        done.context("an action panicked")?;
+    while let Some(finished) = tasks.join_next().await {
+        finished.context("an action panicked")?;
     }
     Box::pin(progress::check_all_finished(&Session::new(shared, "end"))).await;
     Ok(())

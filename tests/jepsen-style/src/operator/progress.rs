@@ -91,7 +91,7 @@ pub async fn check_all_finished(session: &Session) {
         }
         Ok(())
     };
-    session.insist("no procedure is in progress", finished).await;
+    session.retry_until_ok("no procedure is in progress", finished).await;
 }
 
 #[cfg(test)]

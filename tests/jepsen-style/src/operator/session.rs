@@ -2,7 +2,7 @@
 
 use super::Action;
 use crate::checker::Nanos;
-use crate::checker::operator::{Call, End, Log, Purpose};
+use crate::checker::operator::{Call, CommandOutcome, Log, Purpose};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Mono, binaries};
 use serde_json::Value;
@@ -32,19 +32,19 @@ impl Pgctl {
     /// # Errors
     ///
     /// Fails if `pgctl` is not built.
-    pub fn of(cluster: &Cluster) -> Result<Pgctl> {
+    pub fn for_cluster(cluster: &Cluster) -> Result<Pgctl> {
         Ok(Pgctl {
-            program: binaries::ours("pgctl")?,
+            program: binaries::pgctl_binary("pgctl")?,
             endpoints: cluster.endpoints(),
             secret: cluster.secret.clone(),
         })
     }
 
     /// Dropping the future kills the program.
-    async fn output(&self, words: &[&str]) -> std::io::Result<Output> {
+    async fn output(&self, args: &[&str]) -> std::io::Result<Output> {
         let mut command = Command::new(&self.program);
         command
-            .args(words)
+            .args(args)
             .env("PGCTL_ENDPOINT", &self.endpoints)
             .envs(self.secret.iter().map(|file| ("PGCTL_SECRET_FILE", file)))
             .stdin(Stdio::null())
@@ -135,15 +135,15 @@ impl Session {
     }
 
     /// Runs the action's main command. Returns whether it succeeded.
-    pub async fn run(&self, words: &[&str]) -> bool {
-        self.call(&self.setup().cluster, Purpose::Main, words, None).await == End::Succeeded
+    pub async fn run(&self, args: &[&str]) -> bool {
+        self.call(&self.setup().cluster, Purpose::Main, args, None).await == CommandOutcome::Succeeded
     }
 
     /// Runs a command that prepares or follows the main one. Returns whether it succeeded.
-    pub async fn support(&self, words: &[&str]) -> bool {
-        self.call(&self.setup().cluster, Purpose::Support, words, None)
+    pub async fn support(&self, args: &[&str]) -> bool {
+        self.call(&self.setup().cluster, Purpose::Support, args, None)
             .await
-            == End::Succeeded
+            == CommandOutcome::Succeeded
     }
 
     /// Runs and logs a command. The operator kills it after `interrupt`, which is not a hang.
@@ -151,32 +151,32 @@ impl Session {
         &self,
         pgctl: &Pgctl,
         purpose: Purpose,
-        words: &[&str],
+        args: &[&str],
         interrupt: Option<Duration>,
-    ) -> End {
+    ) -> CommandOutcome {
         let at = Mono::now().nanos();
         let output = match interrupt {
-            Some(limit) => timeout(limit, pgctl.output(words))
+            Some(limit) => timeout(limit, pgctl.output(args))
                 .await
-                .map_err(|_| End::Interrupted),
-            None => self.bounded(pgctl.output(words)).await.ok_or(End::Hung),
+                .map_err(|_| CommandOutcome::Interrupted),
+            None => self.with_budget(pgctl.output(args)).await.ok_or(CommandOutcome::Hung),
         };
         let (end, message) = match output {
-            Ok(Ok(output)) if output.status.success() => (End::Succeeded, String::new()),
+            Ok(Ok(output)) if output.status.success() => (CommandOutcome::Succeeded, String::new()),
             // An overloaded machine can start the command after its scheduled time.
             Ok(Ok(output)) if one_line(&output.stderr).contains("is in the past") => {
-                (End::Failed, error_text(&output))
+                (CommandOutcome::Failed, error_text(&output))
             }
-            Ok(Ok(output)) => (End::of_exit_code(output.status.code()), error_text(&output)),
-            Ok(Err(error)) => (End::Crashed, error.to_string()),
-            Err(End::Hung) => (End::Hung, self.explain().await),
+            Ok(Ok(output)) => (CommandOutcome::from_exit_code(output.status.code()), error_text(&output)),
+            Ok(Err(error)) => (CommandOutcome::Crashed, error.to_string()),
+            Err(CommandOutcome::Hung) => (CommandOutcome::Hung, self.explain().await),
             Err(end) => (end, String::new()),
         };
         let since = |at: Nanos| at.saturating_sub(self.setup().run_from) as f64 / 1e9;
         let call = Call {
             kind: self.kind,
             purpose,
-            command: words.join(" "),
+            command: args.join(" "),
             at_s: since(at),
             ended_s: since(Mono::now().nanos()),
             end,
@@ -188,17 +188,17 @@ impl Session {
     }
 
     /// Repeats an idempotent command until it succeeds. Not succeeding in time is a violation.
-    pub async fn undo(&self, words: &[&str]) {
-        let what = format!("\"pgctl {}\" succeeds", words.join(" "));
-        self.insist(&what, || async {
-            ensure!(self.support(words).await, "the last attempt failed");
+    pub async fn undo(&self, args: &[&str]) {
+        let what = format!("\"pgctl {}\" succeeds", args.join(" "));
+        self.retry_until_ok(&what, || async {
+            ensure!(self.support(args).await, "the last attempt failed");
             Ok(())
         })
         .await;
     }
 
     /// Repeats `attempt` until it succeeds. Not succeeding in time is a violation.
-    pub async fn insist<F: Future<Output = Result<()>>>(&self, what: &str, attempt: impl Fn() -> F) {
+    pub async fn retry_until_ok<F: Future<Output = Result<()>>>(&self, what: &str, attempt: impl Fn() -> F) {
         let mut last = "the first attempt hung".to_owned();
         let attempts = Box::pin(async {
             while let Err(error) = attempt().await {
@@ -206,7 +206,7 @@ impl Session {
                 sleep(POLL).await;
             }
         });
-        if self.bounded(attempts).await.is_none() {
+        if self.with_budget(attempts).await.is_none() {
             let (kind, explanation) = (self.kind, self.explain().await);
             let message = format!("{kind}: timed out waiting until {what}: {last}; {explanation}");
             eprintln!("jepsen: {message}");
@@ -215,7 +215,7 @@ impl Session {
     }
 
     /// Polls for at most `limit` until `poll` returns a value.
-    pub async fn watch<T, F: Future<Output = Option<T>>>(
+    pub async fn poll_for<T, F: Future<Output = Option<T>>>(
         &self,
         limit: Duration,
         poll: impl Fn() -> F,
@@ -231,28 +231,28 @@ impl Session {
     }
 
     /// Runs a read-only command without logging it, and returns its JSON output.
-    pub async fn query(&self, words: &[&str]) -> Result<Value> {
+    pub async fn query(&self, args: &[&str]) -> Result<Value> {
         let output = self
             .setup()
             .cluster
-            .output(&[words, &["-o", "json"]].concat())
+            .output(&[args, &["-o", "json"]].concat())
             .await?;
         ensure!(
             output.status.success(),
             "pgctl {}: {}",
-            words.join(" "),
+            args.join(" "),
             error_text(&output)
         );
         serde_json::from_slice(&output.stdout)
-            .with_context(|| format!("could not parse pgctl {}", words.join(" ")))
+            .with_context(|| format!("could not parse pgctl {}", args.join(" ")))
     }
 
     /// Waits for `work` for one budget, then suspends new faults and waits for two more.
-    async fn bounded<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    async fn with_budget<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let budget = self.setup().budget;
         let mut work = std::pin::pin!(work);
-        if let Ok(done) = timeout(budget, &mut work).await {
-            return Some(done);
+        if let Ok(result) = timeout(budget, &mut work).await {
+            return Some(result);
         }
         self.shared.overdue.fetch_add(1, Ordering::Relaxed);
         let _overdue = Overdue(&self.shared.overdue);
@@ -280,7 +280,7 @@ fn error_text(output: &Output) -> String {
     let text = one_line(&output.stderr);
     // Progress messages precede the error.
     match text.rfind("pgctl: ") {
-        Some(start) if End::of_exit_code(output.status.code()) != End::Crashed => {
+        Some(start) if CommandOutcome::from_exit_code(output.status.code()) != CommandOutcome::Crashed => {
             // An upgrade lists its failed checks on standard output.
             let stdout = String::from_utf8_lossy(&output.stdout);
             let blockers: Vec<&str> = stdout.lines().filter(|line| line.contains("BLOCK")).collect();

@@ -7,7 +7,7 @@ use crate::checker::one_writer::Ack;
 use crate::checker::{register, set, stale};
 use crate::rng::Rng;
 use crate::workload::{
-    Append, Bank, Client, Kind, Live, Procedure, ReadAfterWrite, Register, Route, Seen, Set, Timing, Workload,
+    Append, Bank, Client, Kind, ClientProgress, Procedure, ReadAfterWrite, Register, Route, ClientLog, Set, Timing, Workload,
 };
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
@@ -23,12 +23,12 @@ pub struct History {
     /// Every acknowledged write of every workload, in order of acknowledgment.
     pub acks: Vec<Ack>,
     /// Acknowledged calls of each workload.
-    pub acked_of: BTreeMap<&'static str, u64>,
+    pub acked_by_workload: BTreeMap<&'static str, u64>,
     pub set: set::History,
     pub ops: Vec<register::Op>,
     pub txns: Vec<Txn>,
     pub reads: Vec<Read>,
-    pub looks: Vec<stale::Look>,
+    pub standby_reads: Vec<stale::StandbyRead>,
     /// The number of failed calls, by error message.
     pub failures: BTreeMap<String, u64>,
 }
@@ -39,14 +39,14 @@ impl History {
         let ops = self
             .ops
             .iter()
-            .filter(|op| op.answer == register::Answer::Unknown);
-        let txns = self.txns.iter().filter(|txn| txn.end == append::End::Unknown);
+            .filter(|op| op.reply == register::Reply::Unknown);
+        let txns = self.txns.iter().filter(|txn| txn.outcome == append::TxnOutcome::Unknown);
         (self.set.unknown.len() + ops.count() + txns.count()) as u64
     }
 }
 
 /// The workload state that a client returns when it stops.
-enum Home {
+enum FinishedWorkload {
     Set(Set),
     Register(Register),
     Append(Append),
@@ -59,10 +59,10 @@ enum Home {
 pub struct Clients {
     stop: watch::Sender<bool>,
     /// The progress of all clients together.
-    pub live: Arc<Live>,
+    pub progress: Arc<ClientProgress>,
     /// The progress of each workload.
-    pub live_of: BTreeMap<Kind, Arc<Live>>,
-    tasks: Vec<(Kind, JoinHandle<(Home, Seen)>)>,
+    pub progress_by_workload: BTreeMap<Kind, Arc<ClientProgress>>,
+    tasks: Vec<(Kind, JoinHandle<(FinishedWorkload, ClientLog)>)>,
 }
 
 /// Returns how many registers and lists a run of `seconds` may need.
@@ -71,7 +71,7 @@ pub fn keys(seconds: u64) -> u64 {
 }
 
 /// The timing of clients that switch to another server when theirs does not respond.
-const RESTLESS: Timing = Timing {
+const FAILOVER_TIMING: Timing = Timing {
     connect: Duration::from_secs(2),
     statement: Duration::from_secs(2),
     pace: Duration::from_millis(DEFAULT_PACE_MS),
@@ -79,9 +79,9 @@ const RESTLESS: Timing = Timing {
 };
 
 /// The timing of clients that are pinned to one server and wait long for its reply.
-const LOYAL: Timing = Timing {
+const PINNED_TIMING: Timing = Timing {
     statement: Duration::from_secs(12),
-    ..RESTLESS
+    ..FAILOVER_TIMING
 };
 
 impl Clients {
@@ -90,8 +90,8 @@ impl Clients {
         let (stop, stopped) = watch::channel(false);
         let mut clients = Clients {
             stop,
-            live: Arc::default(),
-            live_of: BTreeMap::new(),
+            progress: Arc::default(),
+            progress_by_workload: BTreeMap::new(),
             tasks: Vec::new(),
         };
         let calls = Arc::new(AtomicU64::new(0));
@@ -100,11 +100,11 @@ impl Clients {
         let servers: Vec<_> = routes.iter().filter_map(Route::only_server).collect();
         let mut number = 0;
         for kind in kinds {
-            for route in routes.iter().filter(|route| kind.takes(route)) {
+            for route in routes.iter().filter(|route| kind.uses_route(route)) {
                 number += 1;
                 let name = format!("{}-{}-{number}", kind.name(), route.name());
                 let (calls, txns) = (Arc::clone(&calls), Arc::clone(&txns));
-                let frame = Frame {
+                let spec = ClientSpec {
                     kind: *kind,
                     name: name.clone(),
                     route: route.clone(),
@@ -113,16 +113,16 @@ impl Clients {
                     stopped: stopped.clone(),
                 };
                 match kind {
-                    Kind::Set => clients.add(frame, Set::new(number), Home::Set),
-                    Kind::Register => clients.add(frame, Register::new(number, keys, calls), Home::Register),
+                    Kind::Set => clients.add(spec, Set::new(number), FinishedWorkload::Set),
+                    Kind::Register => clients.add(spec, Register::new(number, keys, calls), FinishedWorkload::Register),
                     Kind::Append => {
-                        clients.add(frame, Append::new(&name, number, keys, txns), Home::Append);
+                        clients.add(spec, Append::new(&name, number, keys, txns), FinishedWorkload::Append);
                     }
-                    Kind::Bank => clients.add(frame, Bank::new(&name), Home::Bank),
+                    Kind::Bank => clients.add(spec, Bank::new(&name), FinishedWorkload::Bank),
                     Kind::ReadAfterWrite => {
-                        clients.add(frame, ReadAfterWrite::new(number, &servers), Home::ReadAfterWrite);
+                        clients.add(spec, ReadAfterWrite::new(number, &servers), FinishedWorkload::ReadAfterWrite);
                     }
-                    Kind::Procedure => clients.add(frame, Procedure::new(number), Home::Procedure),
+                    Kind::Procedure => clients.add(spec, Procedure::new(number), FinishedWorkload::Procedure),
                 }
             }
         }
@@ -131,31 +131,31 @@ impl Clients {
 
     fn add<W: Workload + 'static>(
         &mut self,
-        frame: Frame,
+        spec: ClientSpec,
         workload: W,
-        home: impl FnOnce(W) -> Home + Send + 'static,
+        finish: impl FnOnce(W) -> FinishedWorkload + Send + 'static,
     ) {
         // A pooler's clients wait while it is paused.
-        let waits = frame.route.is_loyal() || matches!(frame.route, Route::Pooler(_));
+        let waits = spec.route.is_pinned() || matches!(spec.route, Route::Pooler(_));
         let timing = Timing {
-            pace: frame.pace,
-            ..if waits { LOYAL } else { RESTLESS }
+            pace: spec.pace,
+            ..if waits { PINNED_TIMING } else { FAILOVER_TIMING }
         };
         let client = Client {
-            name: frame.name,
-            route: frame.route,
+            name: spec.name,
+            route: spec.route,
             timing,
             workload,
-            rng: frame.rng,
+            rng: spec.rng,
         };
-        let of_all = Arc::clone(&self.live);
-        let of_kind = Arc::clone(self.live_of.entry(frame.kind).or_default());
-        let stopped = frame.stopped;
+        let total_progress = Arc::clone(&self.progress);
+        let workload_progress = Arc::clone(self.progress_by_workload.entry(spec.kind).or_default());
+        let stopped = spec.stopped;
         let task = tokio::spawn(async move {
-            let (workload, seen) = client.run(&[&*of_all, &*of_kind], stopped).await;
-            (home(workload), seen)
+            let (workload, log) = client.run(&[&*total_progress, &*workload_progress], stopped).await;
+            (finish(workload), log)
         });
-        self.tasks.push((frame.kind, task));
+        self.tasks.push((spec.kind, task));
     }
 
     /// Stops the clients, waits for the calls in flight, and collects the histories.
@@ -168,21 +168,21 @@ impl Clients {
         let _ = self.stop.send(true);
         let mut history = History::default();
         for (kind, task) in self.tasks {
-            let (home, seen) = task.await.context("a client panicked: a bug of this program")?;
-            *history.acked_of.entry(kind.name()).or_default() += seen.acks.len() as u64;
-            history.acks.extend(seen.acks);
-            for (why, times) in seen.failures {
+            let (finished, log) = task.await.context("a client panicked: a bug of this program")?;
+            *history.acked_by_workload.entry(kind.name()).or_default() += log.acks.len() as u64;
+            history.acks.extend(log.acks);
+            for (why, times) in log.failures {
                 *history.failures.entry(why).or_default() += times;
             }
-            match home {
-                Home::Set(Set { history: set, .. }) | Home::Procedure(Procedure { history: set, .. }) => {
+            match finished {
+                FinishedWorkload::Set(Set { history: set, .. }) | FinishedWorkload::Procedure(Procedure { history: set, .. }) => {
                     history.set.acked.extend(set.acked);
                     history.set.unknown.extend(set.unknown);
                 }
-                Home::Register(register) => history.ops.extend(register.ops),
-                Home::Append(append) => history.txns.extend(append.txns),
-                Home::Bank(bank) => history.reads.extend(bank.reads),
-                Home::ReadAfterWrite(looker) => history.looks.extend(looker.looks),
+                FinishedWorkload::Register(register) => history.ops.extend(register.ops),
+                FinishedWorkload::Append(append) => history.txns.extend(append.txns),
+                FinishedWorkload::Bank(bank) => history.reads.extend(bank.reads),
+                FinishedWorkload::ReadAfterWrite(reader) => history.standby_reads.extend(reader.reads),
             }
         }
         history.acks.sort_by_key(|ack| ack.acked);
@@ -190,7 +190,7 @@ impl Clients {
     }
 }
 
-struct Frame {
+struct ClientSpec {
     kind: Kind,
     name: String,
     route: Route,

@@ -1,9 +1,9 @@
 //! Performs one run: starts a cluster and clients, injects faults, and checks the result.
 
 mod clients;
-mod evidence;
+mod artifacts;
 mod options;
-mod picture;
+mod timeline_svg;
 mod report;
 mod summary;
 mod verdict;
@@ -14,13 +14,13 @@ pub use report::print;
 pub use summary::Summary;
 
 use crate::checker::{Nanos, Outcome, operator};
-use crate::environment::{self, Announced, Environment, Inspection};
+use crate::environment::{self, PoolerEndpoint, Environment, Inspection};
 use crate::nemesis::{
-    Clocks, Disks, Fault, Machine, Made, Nemesis, Rest, Step, around_deadlines, overload, panics, schedule,
+    Clocks, Disks, Fault, Capabilities, InjectedFault, Nemesis, Rest, Step, around_deadlines, overload, panics, schedule,
 };
 use crate::operator::Operator;
 use crate::rng::Rng;
-use crate::workload::{Kind, Last, Live, Route, prepare, read_last};
+use crate::workload::{Kind, FinalData, ClientProgress, Route, prepare, read_tables};
 use agent_core::timing::TimingProfile;
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Backend, Cluster, DEADLINE, Haproxy, Lab, Mono, wait_until};
@@ -35,25 +35,25 @@ pub(crate) const MAX_CONNECTIONS: &str = "300";
 const OPERATOR_GRACE: Duration = Duration::from_secs(8);
 
 /// Everything recorded during a run, as input for the checkers.
-pub struct Story {
+pub struct RunRecord {
     /// The times at which the clients started and stopped.
     pub run: (Nanos, Nanos),
     /// The time at which the last fault was healed.
     pub healed: Nanos,
     /// The injected faults.
-    pub made: Vec<Made>,
+    pub injected: Vec<InjectedFault>,
     /// The faults and features that are unavailable here, with the reason.
     pub skipped: Vec<(String, String)>,
     /// The clients' history.
     pub history: History,
     /// The final data, or `None` if the cluster did not recover.
-    pub last: Option<Last>,
+    pub final_data: Option<FinalData>,
     /// The reason why the cluster did not recover.
-    pub not_back: Option<String>,
+    pub recovery_error: Option<String>,
     /// Errors that clients cannot observe.
-    pub complaints: Vec<String>,
+    pub errors: Vec<String>,
     /// Agents that exited although the nemesis did not stop them.
-    pub ended_by_themselves: Vec<String>,
+    pub unexpected_exits: Vec<String>,
     /// The JSON output of `pgctl history`.
     pub epochs: serde_json::Value,
     /// The number of bytes that each failover may lose in async mode.
@@ -75,18 +75,18 @@ pub async fn run(options: &Options) -> Result<Summary> {
     let seed = options
         .seed
         .unwrap_or_else(|| Rng::new(Mono::now().nanos()).below(1_000_000));
-    say(&format!("seed {seed}; repeat with: {}", options.again(seed)));
+    log_progress(&format!("seed {seed}; repeat with: {}", options.repeat_command(seed)));
     let (kinds, mut skipped) = (options.kinds()?, Vec::new());
     let actions = options.actions()?;
     let budget = Duration::from_secs(options.budget);
-    let (mut nemesis, faults, announced) = set_up(options, &mut skipped).await?;
+    let (mut nemesis, faults, pooler_endpoint) = set_up(options, &mut skipped).await?;
     let (mut routes, haproxy) = routes(&nemesis.cluster, &mut skipped).await?;
     let mut environment = None;
-    if let Some(announced) = announced {
+    if let Some(pooler_endpoint) = pooler_endpoint {
         let proxy = haproxy
             .as_ref()
             .with_context(|| format!("--operator requires HAProxy: {skipped:?}"))?;
-        let started = Environment::start(&nemesis.cluster, announced, proxy.read_write).await?;
+        let started = Environment::start(&nemesis.cluster, pooler_endpoint, proxy.read_write).await?;
         routes.push(Route::Pooler(started.pooler.address));
         environment = Some(started);
     }
@@ -100,7 +100,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         Duration::from_millis(options.pace),
         rng,
     );
-    first_traffic(&clients).await?;
+    wait_for_first_writes(&clients).await?;
     let mut operator = None;
     if let (Some(environment), Some(actions)) = (&environment, actions) {
         let setup =
@@ -108,10 +108,10 @@ pub async fn run(options: &Options) -> Result<Summary> {
         // A separate generator keeps a seed's fault schedule the same with and without an operator.
         operator = Some(Operator::start(setup, Rng::new(!seed)));
     }
-    let (made, overloaded) = if options.overload() {
+    let (injected, overloaded) = if options.overload() {
         let at = Mono::now().nanos();
-        let seen = Box::pin(overload::run(&nemesis.cluster, Duration::from_secs(options.time))).await?;
-        let made = Made {
+        let observations = Box::pin(overload::run(&nemesis.cluster, Duration::from_secs(options.time))).await?;
+        let injected = InjectedFault {
             step: 1,
             fault: overload::NAME,
             target: "all nodes".to_owned(),
@@ -119,19 +119,19 @@ pub async fn run(options: &Options) -> Result<Summary> {
             undone: Mono::now().nanos(),
             note: None,
         };
-        (vec![made], Some(seen))
+        (vec![injected], Some(observations))
     } else {
         let mut profiles = TimingProfile::ALL.into_iter();
-        let aimed = profiles.find(|profile| options.around_deadlines && profile.name() == options.profile);
-        let steps = schedule(schedule_rng, faults).map(move |step| match aimed {
+        let deadline_profile = profiles.find(|profile| options.around_deadlines && profile.name() == options.profile);
+        let steps = schedule(schedule_rng, faults).map(move |step| match deadline_profile {
             Some(profile) => around_deadlines(step, &profile.timing()),
             None => step,
         });
         (
-            torment(
+            inject_faults(
                 options,
                 &mut nemesis,
-                &clients.live,
+                &clients.progress,
                 operator.as_ref(),
                 steps,
                 run_from,
@@ -147,52 +147,52 @@ pub async fn run(options: &Options) -> Result<Summary> {
         operator_log = Some(operator.log().await?);
     }
     let healed = Mono::now().nanos();
-    if !nemesis.wait_for_write(&clients.live, budget).await? {
+    if !nemesis.wait_for_write(&clients.progress, budget).await? {
         nemesis
-            .complaints
+            .errors
             .push(format!("no write {budget:?} after the last fault"));
     }
-    let back = nemesis.wait_in_sync(2 * budget).await;
+    let recovered = nemesis.wait_in_sync(2 * budget).await;
     // Let the clients run briefly against the recovered cluster.
     sleep(Duration::from_secs(2)).await;
     let history = clients.stop().await?;
     let run_to = Mono::now().nanos();
     let mut inspection = None;
-    if let (Some(environment), Ok(primary)) = (&environment, &back) {
+    if let (Some(environment), Ok(primary)) = (&environment, &recovered) {
         inspection =
             Some(Box::pin(environment.inspect(&nemesis.cluster, primary, &history.set, budget)).await);
     }
-    let (last, not_back) = match back {
-        Ok(primary) => (look(&mut nemesis, &primary).await, None),
+    let (final_data, recovery_error) = match recovered {
+        Ok(primary) => (read_final_data(&mut nemesis, &primary).await, None),
         Err(why) => (None, Some(format!("{why:#}"))),
     };
-    nemesis.complaints.extend(panics(&nemesis.cluster));
+    nemesis.errors.extend(panics(&nemesis.cluster));
     if let Some(Environment { standby_cluster, .. }) = &environment {
-        nemesis.complaints.append(&mut nemesis.crashes);
-        nemesis.complaints.extend(panics(standby_cluster));
+        nemesis.errors.append(&mut nemesis.crashes);
+        nemesis.errors.extend(panics(standby_cluster));
         let exited = standby_cluster
             .nodes()
             .iter()
             .filter(|node| node.agent_pid().is_none());
         let exited = exited.map(|node| format!("the standby cluster's agent exited: {}", node.log_tail(3)));
-        nemesis.complaints.extend(exited);
+        nemesis.errors.extend(exited);
     }
-    let story = Story {
+    let record = RunRecord {
         run: (run_from, run_to),
         healed,
-        made,
+        injected,
         skipped,
         history,
-        last,
-        not_back,
-        complaints: std::mem::take(&mut nemesis.complaints),
-        ended_by_themselves: std::mem::take(&mut nemesis.ended_by_themselves),
-        epochs: told(&nemesis.cluster, &["history", "-o", "json"]).await,
+        final_data,
+        recovery_error,
+        errors: std::mem::take(&mut nemesis.errors),
+        unexpected_exits: std::mem::take(&mut nemesis.unexpected_exits),
+        epochs: pgctl_json(&nemesis.cluster, &["history", "-o", "json"]).await,
         max_lag_bytes: max_lag_bytes(&nemesis.cluster).await,
         operator: operator_log,
         inspection,
     };
-    let mut findings = verdict::judge(options, &kinds, &story);
+    let mut findings = verdict::run_checkers(options, &kinds, &record);
     for finding in &findings {
         // These checkers judge availability, which a busy machine can affect. All others judge safety.
         let availability = ["recovery", "the run itself", "operator", "proxies"];
@@ -200,25 +200,25 @@ pub async fn run(options: &Options) -> Result<Summary> {
             lab::forbid_retry(format!("{finding:?}"));
         }
     }
-    findings.extend(overloaded.map(|seen| crate::checker::overload::check(&seen, &story.epochs)));
-    let mut summary = summary::make(options, seed, &story, findings, began.elapsed());
+    findings.extend(overloaded.map(|observations| crate::checker::overload::check(&observations, &record.epochs)));
+    let mut summary = summary::build(options, seed, &record, findings, began.elapsed());
     if !summary.held || options.keep {
-        let kept = evidence::keep(
+        let artifact_dir = artifacts::save(
             options,
             seed,
             &nemesis.cluster,
             environment.as_ref(),
-            &story,
+            &record,
             &summary,
         )
         .await?;
-        summary.evidence = Some(kept.display().to_string());
+        summary.evidence = Some(artifact_dir.display().to_string());
     }
     summary.write(&options.out)?;
-    let acked: Vec<Nanos> = story.history.acks.iter().map(|ack| ack.acked).collect();
-    picture::write(&options.out, &summary, story.run, &acked)?;
-    if let Some(kept) = &summary.evidence {
-        picture::write(Path::new(kept), &summary, story.run, &acked)?;
+    let acked: Vec<Nanos> = record.history.acks.iter().map(|ack| ack.acked).collect();
+    timeline_svg::write(&options.out, &summary, record.run, &acked)?;
+    if let Some(artifact_dir) = &summary.evidence {
+        timeline_svg::write(Path::new(artifact_dir), &summary, record.run, &acked)?;
     }
     Ok(summary)
 }
@@ -228,8 +228,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
 async fn set_up(
     options: &Options,
     skipped: &mut Vec<(String, String)>,
-) -> Result<(Nemesis, Vec<Fault>, Option<Announced>)> {
-    let (data_nodes, witnesses) = options.shape()?;
+) -> Result<(Nemesis, Vec<Fault>, Option<PoolerEndpoint>)> {
+    let (data_nodes, witnesses) = options.node_counts()?;
     let faults = options.faults()?;
     let lab = match Lab::with_hosts() {
         Ok(lab) => lab,
@@ -255,11 +255,11 @@ async fn set_up(
             .canonicalize()
             .with_context(|| format!("could not find {}", dir.display()))?;
         for name in cluster.names().iter().step_by(2) {
-            cluster.node_mut(name).programs = Some(dir.clone());
+            cluster.node_mut(name).pgctl_bin_dir = Some(dir.clone());
         }
     }
-    let announced = with_operator
-        .then(|| environment::announce(&mut cluster))
+    let pooler_endpoint = with_operator
+        .then(|| environment::configure_pooler(&mut cluster))
         .transpose()?;
     // The disk images are in memory, and overload needs a real disk.
     let disks = if options.overload() {
@@ -272,17 +272,17 @@ async fn set_up(
         Clocks::default()
     });
     if let Some(rules) = &options.sabotage {
-        sabotage(&mut cluster, rules);
+        disable_safety_rules(&mut cluster, rules);
     }
-    let primary = Nemesis::first_sync(&mut cluster).await?;
+    let primary = Nemesis::start_and_wait_in_sync(&mut cluster).await?;
     if !options.overload() {
         // Disable the protection against flapping, because faults follow each other quickly here.
         cluster
             .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
             .await?;
     }
-    let machine = Machine::of(&cluster, &disks, clocks.are_there(), &options.mode);
-    let chosen = faults.into_iter().filter(|fault| match fault.lacks(&machine) {
+    let capabilities = Capabilities::detect(&cluster, &disks, clocks.is_enabled(), &options.mode);
+    let chosen = faults.into_iter().filter(|fault| match fault.missing_requirement(&capabilities) {
         Some(what) => {
             skipped.push((fault.name().to_owned(), format!("needs {what}")));
             false
@@ -296,20 +296,20 @@ async fn set_up(
     );
     let primary = cluster.node(&primary).pg_address()?;
     prepare(primary, clients::keys(options.time), options.local_commits).await?;
-    let nemesis = Nemesis::new(cluster, machine, disks, clocks, &options.profile);
-    Ok((nemesis, chosen, announced))
+    let nemesis = Nemesis::new(cluster, capabilities, disks, clocks, &options.profile);
+    Ok((nemesis, chosen, pooler_endpoint))
 }
 
 /// Runs the schedule until the time is up, then heals all faults.
-async fn torment(
+async fn inject_faults(
     options: &Options,
     nemesis: &mut Nemesis,
-    live: &Live,
+    progress: &ClientProgress,
     operator: Option<&Operator>,
     steps: impl Iterator<Item = Step>,
     run_from: Nanos,
-) -> Result<Vec<Made>> {
-    let mut made = Vec::new();
+) -> Result<Vec<InjectedFault>> {
+    let mut injected = Vec::new();
     let budget = Duration::from_secs(options.budget);
     let end = Instant::now() + Duration::from_secs(options.time);
     for (number, step) in (1..).zip(steps) {
@@ -319,19 +319,19 @@ async fn torment(
         if Instant::now() >= end {
             break;
         }
-        let of_step = match nemesis.play(number, &step).await {
-            Ok(of_step) => of_step,
+        let step_faults = match nemesis.run_step(number, &step).await {
+            Ok(step_faults) => step_faults,
             // Still check the history recorded so far.
             Err(why) => {
-                nemesis.complaints.push(format!("step {number}: {why:#}"));
+                nemesis.errors.push(format!("step {number}: {why:#}"));
                 break;
             }
         };
-        report::tell(run_from, &of_step);
-        made.extend(of_step);
-        if !nemesis.wait_for_write(live, budget).await? {
+        report::log_faults(run_from, &step_faults);
+        injected.extend(step_faults);
+        if !nemesis.wait_for_write(progress, budget).await? {
             nemesis
-                .complaints
+                .errors
                 .push(format!("no write {budget:?} after step {number}"));
         }
         match step.rest {
@@ -351,33 +351,33 @@ async fn torment(
             },
         }
     }
-    nemesis.mend().await?;
-    Ok(made)
+    nemesis.heal().await?;
+    Ok(injected)
 }
 
 /// Reads the final data and checks that the standbys match. Records an error and returns `None` if the data cannot be
 /// read.
-async fn look(nemesis: &mut Nemesis, primary: &str) -> Option<Last> {
-    let looked = async {
-        let last = read_last(nemesis.cluster.node(primary).pg_address()?).await?;
-        Ok::<_, anyhow::Error>((last, standbys_agree(&nemesis.cluster, primary).await))
+async fn read_final_data(nemesis: &mut Nemesis, primary: &str) -> Option<FinalData> {
+    let result = async {
+        let final_data = read_tables(nemesis.cluster.node(primary).pg_address()?).await?;
+        Ok::<_, anyhow::Error>((final_data, check_standbys_match(&nemesis.cluster, primary).await))
     };
-    match looked.await {
-        Ok((last, agree)) => {
-            let complaint = agree.err().map(|why| format!("{why:#}"));
-            nemesis.complaints.extend(complaint);
-            Some(last)
+    match result.await {
+        Ok((final_data, standbys_match)) => {
+            let error = standbys_match.err().map(|why| format!("{why:#}"));
+            nemesis.errors.extend(error);
+            Some(final_data)
         }
         Err(why) => {
-            let complaint = format!("what is there in the end cannot be read: {why:#}");
-            nemesis.complaints.push(complaint);
+            let error = format!("what is there in the end cannot be read: {why:#}");
+            nemesis.errors.push(error);
             None
         }
     }
 }
 
 fn disks(cluster: &mut Cluster, skipped: &mut Vec<(String, String)>) -> Disks {
-    let why = if std::env::var_os(crate::OWN_MOUNTS).is_none() {
+    let why = if std::env::var_os(crate::PRIVATE_MOUNTS_ENV).is_none() {
         "this program has no mount namespace of its own".to_owned()
     } else {
         match Disks::mount(cluster) {
@@ -427,11 +427,11 @@ async fn routes(
     Ok((routes, haproxy))
 }
 
-async fn first_traffic(clients: &Clients) -> Result<()> {
+async fn wait_for_first_writes(clients: &Clients) -> Result<()> {
     wait_until("every workload has writes acknowledged", DEADLINE, || async {
-        for (kind, live) in &clients.live_of {
-            if live.acked() < 10 {
-                bail!("{} has {}", Kind::name(*kind), live.acked());
+        for (kind, progress) in &clients.progress_by_workload {
+            if progress.acked() < 10 {
+                bail!("{} has {}", Kind::name(*kind), progress.acked());
             }
         }
         Ok(())
@@ -440,7 +440,7 @@ async fn first_traffic(clients: &Clients) -> Result<()> {
 }
 
 /// Checks that every standby eventually has the primary's rows.
-async fn standbys_agree(cluster: &Cluster, primary: &str) -> Result<()> {
+async fn check_standbys_match(cluster: &Cluster, primary: &str) -> Result<()> {
     let sum = "SELECT count(*), coalesce(sum(hashtextextended(client || '/' || seq, 0)), 0) FROM jepsen_set";
     let expected = cluster.node(primary).sql(sum).await?;
     for node in cluster.data_nodes() {
@@ -458,20 +458,20 @@ async fn standbys_agree(cluster: &Cluster, primary: &str) -> Result<()> {
     Ok(())
 }
 
-async fn told(cluster: &Cluster, words: &[&str]) -> serde_json::Value {
-    let text = cluster.pgctl_ok(words).await.unwrap_or_default();
+async fn pgctl_json(cluster: &Cluster, args: &[&str]) -> serde_json::Value {
+    let text = cluster.pgctl_ok(args).await.unwrap_or_default();
     serde_json::from_str(&text).unwrap_or_default()
 }
 
 async fn max_lag_bytes(cluster: &Cluster) -> u64 {
-    let shown = told(cluster, &["config", "show", "-o", "json"]).await;
-    let all = shown["settings"].as_array().cloned().unwrap_or_default();
-    let one = all.iter().find(|one| one["key"] == "max_lag_bytes");
-    one.and_then(|one| one["value"].as_str()?.parse().ok())
+    let config = pgctl_json(cluster, &["config", "show", "-o", "json"]).await;
+    let all = config["settings"].as_array().cloned().unwrap_or_default();
+    let setting = all.iter().find(|setting| setting["key"] == "max_lag_bytes");
+    setting.and_then(|setting| setting["value"].as_str()?.parse().ok())
         .unwrap_or(0)
 }
 
-fn say(text: &str) {
+fn log_progress(text: &str) {
     eprintln!("jepsen: {text}");
 }
 
@@ -481,7 +481,7 @@ fn make_dir(dir: &std::path::Path) -> Result<()> {
 }
 
 /// Disables the given safety rules in every agent. Also disables the kernel lease, which would mask the effect.
-fn sabotage(cluster: &mut Cluster, rules: &str) {
+fn disable_safety_rules(cluster: &mut Cluster, rules: &str) {
     let names: Vec<String> = cluster.names();
     for name in names {
         let node = cluster.node_mut(&name);

@@ -92,7 +92,7 @@ impl Options {
     /// # Errors
     ///
     /// Fails if `--nodes` is invalid.
-    pub fn shape(&self) -> Result<(usize, usize)> {
+    pub fn node_counts(&self) -> Result<(usize, usize)> {
         match self.nodes.as_str() {
             "3" => Ok((3, 0)),
             "5" => Ok((5, 0)),
@@ -181,7 +181,7 @@ impl Options {
     }
 
     /// Returns the command line that reproduces the schedule.
-    pub fn again(&self, seed: u64) -> String {
+    pub fn repeat_command(&self, seed: u64) -> String {
         let arguments = [
             (!self.operator.is_empty()).then(|| format!("--operator {}", self.operator.join(","))),
             (self.pace != DEFAULT_PACE_MS).then(|| format!("--pace {}", self.pace)),
@@ -194,12 +194,12 @@ impl Options {
             self.local_commits.then(|| "--local-commits".to_owned()),
         ];
         let arguments: Vec<String> = arguments.into_iter().flatten().collect();
-        let more = match arguments.is_empty() {
+        let extra_args = match arguments.is_empty() {
             true => String::new(),
             false => format!(" JEPSEN_ARGS=\"{}\"", arguments.join(" ")),
         };
         format!(
-            "make jepsen TIME={} NODES={} SEED={seed} NEMESES={} WORKLOAD={} PROFILE={} MODE={}{more}",
+            "make jepsen TIME={} NODES={} SEED={seed} NEMESES={} WORKLOAD={} PROFILE={} MODE={}{extra_args}",
             self.time,
             self.nodes,
             self.nemeses.join(","),
@@ -219,9 +219,9 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_everything_for_ten_minutes() {
+    fn defaults_run_everything_for_ten_minutes() {
         let options = parsed(&[]);
-        assert_eq!(options.shape().ok(), Some((3, 0)));
+        assert_eq!(options.node_counts().ok(), Some((3, 0)));
         assert_eq!(options.faults().expect("all").len(), Fault::ALL.len());
         assert_eq!(options.kinds().expect("all"), Kind::ALL);
         assert!(!options.overload());
@@ -229,8 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_exist_is_refused() {
-        assert!(parsed(&["--nodes", "4"]).shape().is_err());
+    fn rejects_invalid_options() {
+        assert!(parsed(&["--nodes", "4"]).node_counts().is_err());
         assert!(parsed(&["--nemeses", "meteor"]).faults().is_err());
         assert!(parsed(&["--nemeses", "overload,kill"]).faults().is_err());
         assert!(parsed(&["--workloads", "set,game"]).kinds().is_err());
@@ -243,7 +243,7 @@ mod tests {
         assert_eq!(options.actions().expect("valid").as_deref(), Some(Action::ALL));
         assert!(
             options
-                .again(1)
+                .repeat_command(1)
                 .ends_with("JEPSEN_ARGS=\"--operator all --pace 200\"")
         );
         assert!(parsed(&["--operator", "--mode", "async"]).actions().is_err());
@@ -251,10 +251,10 @@ mod tests {
     }
 
     #[test]
-    fn the_command_that_repeats_a_run_names_all_that_matters() {
-        let again = parsed(&["--nodes", "5", "--nemeses", "kill,timing"]).again(7);
+    fn repeat_command_includes_all_schedule_options() {
+        let repeat_command = parsed(&["--nodes", "5", "--nemeses", "kill,timing"]).repeat_command(7);
         assert_eq!(
-            again,
+            repeat_command,
             "make jepsen TIME=600 NODES=5 SEED=7 NEMESES=kill,timing WORKLOAD=all PROFILE=default MODE=quorum"
         );
     }

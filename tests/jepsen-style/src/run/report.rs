@@ -2,22 +2,22 @@
 
 use super::Summary;
 use crate::checker::{Nanos, Outcome};
-use crate::nemesis::Made;
+use crate::nemesis::InjectedFault;
 
 /// Logs the faults of a step after they have been healed.
-pub fn tell(run_from: Nanos, made: &[Made]) {
-    for one in made {
+pub fn log_faults(run_from: Nanos, injected: &[InjectedFault]) {
+    for fault in injected {
         let since = |at: Nanos| at.saturating_sub(run_from) as f64 / 1e9;
-        let note = one.note.as_ref().map_or(String::new(), |note| {
+        let note = fault.note.as_ref().map_or(String::new(), |note| {
             format!("  NOT MADE: {}", note.lines().next().unwrap_or_default())
         });
         eprintln!(
             "jepsen: {:7.1} s - {:7.1} s  {:>3}. {} {}{note}",
-            since(one.at),
-            since(one.undone),
-            one.step,
-            one.fault,
-            one.target
+            since(fault.at),
+            since(fault.undone),
+            fault.step,
+            fault.fault,
+            fault.target
         );
     }
 }
@@ -32,14 +32,14 @@ pub fn print(summary: &Summary) {
     for (what, why) in &summary.skipped {
         println!("skipped    {what}: {why}");
     }
-    let made = summary.faults.iter().filter(|fault| fault.note.is_none());
+    let injected = summary.faults.iter().filter(|fault| fault.note.is_none());
     println!(
         "faults     {} made, {} could not be made",
-        made.clone().count(),
-        summary.faults.len() - made.count()
+        injected.clone().count(),
+        summary.faults.len() - injected.count()
     );
-    for (kind, ends) in &summary.commands {
-        println!("command    {kind:18} {}", format!("{ends:?}").to_lowercase());
+    for (kind, outcomes) in &summary.commands {
+        println!("command    {kind:18} {}", format!("{outcomes:?}").to_lowercase());
     }
     println!("epochs     {:?}", summary.epochs);
     println!(
@@ -57,14 +57,14 @@ pub fn print(summary: &Summary) {
         );
     }
     for finding in &summary.findings {
-        let word = match finding.outcome {
+        let verdict = match finding.outcome {
             Outcome::Holds => "holds",
             Outcome::Undecided => "UNDECIDED",
             Outcome::Violated => "VIOLATED",
         };
         println!(
             "{:10} {} ({} looked at) {:?}",
-            word, finding.checker, finding.looked_at, finding.figures
+            verdict, finding.checker, finding.looked_at, finding.figures
         );
         for detail in &finding.details {
             println!("           - {detail}");

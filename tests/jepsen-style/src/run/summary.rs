@@ -1,6 +1,6 @@
 //! Builds and writes `summary.json`.
 
-use super::{Options, Story, make_dir};
+use super::{Options, RunRecord, make_dir};
 use crate::checker::recovery::longest_gap;
 use crate::checker::{Finding, Nanos, Outcome, one_writer, operator};
 use anyhow::{Context, Result};
@@ -40,7 +40,7 @@ pub struct Summary {
     pub violations: Vec<String>,
     pub findings: Vec<Finding>,
     /// The periods in which each server was primary.
-    pub reigns: Vec<ReignSummary>,
+    pub reigns: Vec<PrimaryPeriodSummary>,
     pub longest_gap_ms: u64,
     pub longest_gap_at_s: f64,
     /// The number of epochs, by cause.
@@ -67,7 +67,7 @@ pub struct FaultSummary {
 
 /// The period in which one server acknowledged writes on one timeline.
 #[derive(Debug, Serialize)]
-pub struct ReignSummary {
+pub struct PrimaryPeriodSummary {
     pub timeline: u32,
     pub server: String,
     pub first_s: f64,
@@ -76,31 +76,31 @@ pub struct ReignSummary {
 }
 
 /// Computes the summary of a run.
-pub fn make(options: &Options, seed: u64, story: &Story, findings: Vec<Finding>, took: Duration) -> Summary {
-    let since = |at: Nanos| at.saturating_sub(story.run.0) as f64 / 1e9;
-    let acked: Vec<Nanos> = story.history.acks.iter().map(|ack| ack.acked).collect();
-    let (gap_from, gap) = longest_gap(&acked, story.run, story.run.0, story.run.1);
-    let faults = story.made.iter().map(|one| {
-        let next = story.made.iter().find(|other| other.step > one.step);
-        let until = next.map_or(story.run.1, |next| next.at);
+pub fn build(options: &Options, seed: u64, record: &RunRecord, findings: Vec<Finding>, took: Duration) -> Summary {
+    let since = |at: Nanos| at.saturating_sub(record.run.0) as f64 / 1e9;
+    let acked: Vec<Nanos> = record.history.acks.iter().map(|ack| ack.acked).collect();
+    let (gap_from, gap) = longest_gap(&acked, record.run, record.run.0, record.run.1);
+    let faults = record.injected.iter().map(|fault| {
+        let next = record.injected.iter().find(|other| other.step > fault.step);
+        let until = next.map_or(record.run.1, |next| next.at);
         FaultSummary {
-            step: one.step,
-            fault: one.fault,
-            target: one.target.clone(),
-            at_s: since(one.at),
-            undone_s: since(one.undone),
-            gap_ms: longest_gap(&acked, story.run, one.at, until).1 / 1_000_000,
-            note: one.note.clone(),
+            step: fault.step,
+            fault: fault.fault,
+            target: fault.target.clone(),
+            at_s: since(fault.at),
+            undone_s: since(fault.undone),
+            gap_ms: longest_gap(&acked, record.run, fault.at, until).1 / 1_000_000,
+            note: fault.note.clone(),
         }
     });
     let mut failed: Vec<(u64, String)> = Vec::new();
-    for (why, times) in &story.history.failures {
+    for (why, times) in &record.history.failures {
         failed.push((*times, why.clone()));
     }
     failed.sort_by(|a, b| b.cmp(a));
     failed.truncate(15);
     let mut epochs = BTreeMap::new();
-    for epoch in story.epochs.as_array().into_iter().flatten() {
+    for epoch in record.epochs.as_array().into_iter().flatten() {
         let cause = epoch["cause"].as_str().unwrap_or("?").to_owned();
         *epochs.entry(cause).or_default() += 1;
     }
@@ -121,37 +121,37 @@ pub fn make(options: &Options, seed: u64, story: &Story, findings: Vec<Finding>,
                 .map(|detail| format!("{}: {detail}", finding.checker))
         })
         .collect();
-    let reigns = one_writer::reigns(&story.history.acks)
+    let reigns = one_writer::primary_periods(&record.history.acks)
         .into_iter()
-        .map(|reign| ReignSummary {
-            timeline: reign.timeline,
-            server: reign.server,
-            first_s: since(reign.first),
-            last_s: since(reign.last),
-            acks: reign.acks,
+        .map(|period| PrimaryPeriodSummary {
+            timeline: period.timeline,
+            server: period.server,
+            first_s: since(period.first),
+            last_s: since(period.last),
+            acks: period.acks,
         });
     Summary {
         held: findings
             .iter()
             .all(|finding| finding.outcome != Outcome::Violated),
         seed,
-        again: options.again(seed),
+        again: options.repeat_command(seed),
         time_s: options.time,
         nodes: options.nodes.clone(),
         mode: options.mode.clone(),
         profile: options.profile.clone(),
         nemeses: options.nemeses.clone(),
         workloads: options.workloads.clone(),
-        skipped: story.skipped.iter().cloned().collect(),
+        skipped: record.skipped.iter().cloned().collect(),
         faults: faults.collect(),
-        commands: story
+        commands: record
             .operator
             .as_ref()
             .map(operator::Log::counts)
             .unwrap_or_default(),
         acked: acked.len() as u64,
-        acked_of: story.history.acked_of.clone(),
-        unknown: story.history.unknown(),
+        acked_of: record.history.acked_by_workload.clone(),
+        unknown: record.history.unknown(),
         failed,
         lost: sum("lost"),
         violations,
@@ -159,7 +159,7 @@ pub fn make(options: &Options, seed: u64, story: &Story, findings: Vec<Finding>,
         longest_gap_ms: gap / 1_000_000,
         longest_gap_at_s: since(gap_from),
         epochs,
-        agents_ended_by_themselves: story.ended_by_themselves.len() as u64,
+        agents_ended_by_themselves: record.unexpected_exits.len() as u64,
         took_s: took.as_secs(),
         evidence: None,
         findings,
@@ -168,9 +168,9 @@ pub fn make(options: &Options, seed: u64, story: &Story, findings: Vec<Finding>,
 
 impl Summary {
     /// Writes `summary.json` into a directory.
-    pub fn write(&self, folder: &Path) -> Result<()> {
-        make_dir(folder)?;
-        let file = folder.join("summary.json");
+    pub fn write(&self, dir: &Path) -> Result<()> {
+        make_dir(dir)?;
+        let file = dir.join("summary.json");
         std::fs::write(&file, serde_json::to_string_pretty(self)? + "\n")
             .with_context(|| format!("cannot write {}", file.display()))
     }

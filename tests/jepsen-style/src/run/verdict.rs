@@ -1,32 +1,32 @@
 //! Runs the checkers that apply to a run's workloads and mode.
 
-use super::{Options, Story};
-use crate::checker::recovery::Calm;
+use super::{Options, RunRecord};
+use crate::checker::recovery::QuietPeriod;
 use crate::checker::{
-    Finding, Nanos, append, bank, bound, copies, one_writer, operator, recovery, register, set, stale,
+    Finding, Nanos, append, bank, loss_bound, copies, one_writer, operator, recovery, register, set, stale,
 };
-use crate::nemesis::Made;
-use crate::workload::{ACCOUNTS, Kind, Last, TOTAL};
+use crate::nemesis::InjectedFault;
+use crate::workload::{ACCOUNTS, Kind, FinalData, TOTAL};
 
 /// The step budget of the linearizability search for one register.
-const SEARCH_STEPS: u64 = 2_000_000;
+const MAX_SEARCH_STEPS: u64 = 2_000_000;
 
 /// A committed row of two numbers takes more WAL than this, in bytes.
 const ROW_BYTES: u64 = 64;
 
 /// Returns the findings of all applicable checkers.
-pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
-    let history = &story.history;
+pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Vec<Finding> {
+    let history = &record.history;
     let mut findings = vec![one_writer::check(&history.acks)];
     let acks: Vec<(Nanos, Nanos)> = history.acks.iter().map(|ack| (ack.sent, ack.acked)).collect();
     findings.push(recovery::check(
         &acks,
-        &calms(&story.made, story.healed, story.run.1),
+        &quiet_periods(&record.injected, record.healed, record.run.1),
         options.budget * 1_000_000_000,
     ));
-    findings.push(the_run_itself(options, kinds, story));
-    findings.extend(story.operator.as_ref().map(operator::check));
-    if let Some(inspection) = &story.inspection {
+    findings.push(check_run(options, kinds, record));
+    findings.extend(record.operator.as_ref().map(operator::check));
+    if let Some(inspection) = &record.inspection {
         let mut proxies = Finding::new("proxies", 2);
         for error in &inspection.proxy_errors {
             proxies.violated(error.clone());
@@ -39,7 +39,7 @@ pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
                 .map(|copy| copies::check(&history.set, copy)),
         );
     }
-    let Some(last) = &story.last else {
+    let Some(final_data) = &record.final_data else {
         return findings;
     };
     // Async mode may lose acknowledged writes within its bound, so the checks on reads do not apply.
@@ -51,24 +51,24 @@ pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
     for kind in kinds {
         match kind {
             Kind::Set | Kind::Procedure if rows != Some(kind) => {}
-            Kind::Set | Kind::Procedure if synchronous => findings.push(set::check(&history.set, &last.set)),
+            Kind::Set | Kind::Procedure if synchronous => findings.push(set::check(&history.set, &final_data.set)),
             Kind::Set | Kind::Procedure => {
-                let lost = set::lost(&history.set, &last.set).count() as u64;
+                let lost = set::lost(&history.set, &final_data.set).count() as u64;
                 let acked = history.set.acked.len() as u64;
-                findings.push(bound::check(
+                findings.push(loss_bound::check(
                     acked,
                     lost,
                     ROW_BYTES,
-                    failovers(story),
-                    story.max_lag_bytes,
+                    failovers(record),
+                    record.max_lag_bytes,
                 ));
             }
             Kind::Register if synchronous => {
-                findings.push(register::check(&registers(story, last), SEARCH_STEPS));
+                findings.push(register::check(&register_ops(record, final_data), MAX_SEARCH_STEPS));
             }
-            Kind::Append if synchronous => findings.push(append::check(&history.txns, &last.lists)),
+            Kind::Append if synchronous => findings.push(append::check(&history.txns, &final_data.lists)),
             Kind::ReadAfterWrite if synchronous => {
-                findings.push(read_after_write(options, story));
+                findings.push(read_after_write(options, record));
             }
             Kind::Register | Kind::Append | Kind::ReadAfterWrite => {
                 let mut finding = Finding::new(kind.name(), 0);
@@ -78,8 +78,8 @@ pub fn judge(options: &Options, kinds: &[Kind], story: &Story) -> Vec<Finding> {
             Kind::Bank => {
                 let mut reads = history.reads.clone();
                 reads.push(bank::Read {
-                    who: "the last look".to_owned(),
-                    balances: last.balances.clone(),
+                    label: "the last look".to_owned(),
+                    balances: final_data.balances.clone(),
                 });
                 findings.push(bank::check(&reads, ACCOUNTS as usize, TOTAL));
             }
@@ -99,8 +99,8 @@ fn traffic_seconds(options: &Options) -> u64 {
 }
 
 /// Checks the standby reads, and that enough of them were conclusive.
-fn read_after_write(options: &Options, story: &Story) -> Finding {
-    let mut finding = stale::check(&story.history.looks);
+fn read_after_write(options: &Options, record: &RunRecord) -> Finding {
+    let mut finding = stale::check(&record.history.standby_reads);
     let needed = traffic_seconds(options) / 2;
     if finding.looked_at < needed {
         finding.violated(format!(
@@ -112,10 +112,10 @@ fn read_after_write(options: &Options, story: &Story) -> Finding {
 }
 
 /// Checks that the run had enough traffic and faults, and reports the errors that clients cannot observe.
-fn the_run_itself(options: &Options, kinds: &[Kind], story: &Story) -> Finding {
-    let mut finding = Finding::new("the run itself", story.made.len() as u64);
+fn check_run(options: &Options, kinds: &[Kind], record: &RunRecord) -> Finding {
+    let mut finding = Finding::new("the run itself", record.injected.len() as u64);
     for kind in kinds {
-        let acked = story.history.acked_of.get(kind.name()).copied().unwrap_or(0);
+        let acked = record.history.acked_by_workload.get(kind.name()).copied().unwrap_or(0);
         let needed = 2 * traffic_seconds(options);
         if acked < needed {
             finding.violated(format!(
@@ -124,40 +124,40 @@ fn the_run_itself(options: &Options, kinds: &[Kind], story: &Story) -> Finding {
             ));
         }
     }
-    if !story.made.iter().any(|made| made.note.is_none()) {
+    if !record.injected.iter().any(|injected| injected.note.is_none()) {
         finding.violated("no fault could be made");
     }
-    if let Some(why) = &story.not_back {
+    if let Some(why) = &record.recovery_error {
         finding.violated(format!("the cluster did not come back: {why}"));
     }
-    for complaint in &story.complaints {
-        finding.violated(complaint.clone());
+    for error in &record.errors {
+        finding.violated(error.clone());
     }
-    for ended in &story.ended_by_themselves {
+    for ended in &record.unexpected_exits {
         finding.note(format!("an agent ended by itself: {ended}"));
     }
     finding
 }
 
 /// Returns the register calls, followed by one read of each register's final value.
-fn registers(story: &Story, last: &Last) -> Vec<register::Op> {
-    let mut ops = story.history.ops.clone();
+fn register_ops(record: &RunRecord, final_data: &FinalData) -> Vec<register::Op> {
+    let mut ops = record.history.ops.clone();
     let mut keys: Vec<u32> = ops.iter().map(|op| op.key).collect();
     keys.sort_unstable();
     keys.dedup();
-    let at = story.run.1;
+    let at = record.run.1;
     ops.extend(keys.into_iter().map(|key| register::Op {
         key,
         call: register::Call::Read,
-        answer: register::Answer::Value(last.registers.get(&key).copied().unwrap_or(0)),
+        reply: register::Reply::Value(final_data.registers.get(&key).copied().unwrap_or(0)),
         invoked: at,
         returned: at + 1,
     }));
     ops
 }
 
-fn failovers(story: &Story) -> u64 {
-    let epochs = story.epochs.as_array().map(Vec::as_slice).unwrap_or_default();
+fn failovers(record: &RunRecord) -> u64 {
+    let epochs = record.epochs.as_array().map(Vec::as_slice).unwrap_or_default();
     let failovers = epochs.iter().filter(|epoch| {
         epoch["cause"]
             .as_str()
@@ -167,37 +167,37 @@ fn failovers(story: &Story) -> u64 {
 }
 
 /// Returns the periods between healing one step's faults and injecting the next step's.
-fn calms(made: &[Made], healed: Nanos, end: Nanos) -> Vec<Calm> {
-    let mut calms: Vec<Calm> = Vec::new();
-    for (i, one) in made.iter().enumerate() {
-        let names = made[..=i].iter().filter(|other| other.step == one.step);
-        let next = made[i + 1..].iter().find(|other| other.step != one.step);
-        if made.get(i + 1).is_some_and(|other| other.step == one.step) {
+fn quiet_periods(injected: &[InjectedFault], healed: Nanos, end: Nanos) -> Vec<QuietPeriod> {
+    let mut quiet_periods: Vec<QuietPeriod> = Vec::new();
+    for (i, fault) in injected.iter().enumerate() {
+        let names = injected[..=i].iter().filter(|other| other.step == fault.step);
+        let next = injected[i + 1..].iter().find(|other| other.step != fault.step);
+        if injected.get(i + 1).is_some_and(|other| other.step == fault.step) {
             continue;
         }
         let names: Vec<String> = names
-            .map(|one| format!("{} of {}", one.fault, one.target))
+            .map(|fault| format!("{} of {}", fault.fault, fault.target))
             .collect();
-        calms.push(Calm {
-            after: format!("step {} ({})", one.step, names.join(" and ")),
-            from: one.undone,
-            to: next.map_or(healed.max(one.undone), |next| next.at),
+        quiet_periods.push(QuietPeriod {
+            after: format!("step {} ({})", fault.step, names.join(" and ")),
+            from: fault.undone,
+            to: next.map_or(healed.max(fault.undone), |next| next.at),
         });
     }
-    calms.push(Calm {
+    quiet_periods.push(QuietPeriod {
         after: "everything".to_owned(),
         from: healed,
         to: end,
     });
-    calms
+    quiet_periods
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn made(step: u64, at: Nanos, undone: Nanos) -> Made {
-        Made {
+    fn injected(step: u64, at: Nanos, undone: Nanos) -> InjectedFault {
+        InjectedFault {
             step,
             fault: "kill-agent",
             target: "n1".to_owned(),
@@ -208,9 +208,9 @@ mod tests {
     }
 
     #[test]
-    fn it_is_calm_between_steps_and_not_between_the_faults_of_one() {
-        let calms = calms(&[made(1, 10, 30), made(1, 12, 30), made(2, 50, 60)], 70, 100);
-        let spans: Vec<(Nanos, Nanos)> = calms.iter().map(|calm| (calm.from, calm.to)).collect();
+    fn quiet_periods_exist_only_between_steps() {
+        let quiet_periods = quiet_periods(&[injected(1, 10, 30), injected(1, 12, 30), injected(2, 50, 60)], 70, 100);
+        let spans: Vec<(Nanos, Nanos)> = quiet_periods.iter().map(|period| (period.from, period.to)).collect();
         assert_eq!(spans, [(30, 50), (60, 70), (70, 100)]);
     }
 }

@@ -1,8 +1,8 @@
 //! The bank workload: transfers between accounts, and reads of all balances.
 
-use super::append::rolled_back;
+use super::append::roll_back;
 use super::client::{Attempt, Timing, Workload, now};
-use super::link::{CONFIRM, Failed, Link, TIMELINE, text, timeline};
+use super::connection::{CONFIRM, StatementError, ClientConnection, TIMELINE, first_row_field, parse_timeline};
 use crate::checker::bank::Read;
 use crate::rng::Rng;
 use std::collections::BTreeMap;
@@ -29,20 +29,20 @@ impl Bank {
         }
     }
 
-    async fn look(&mut self, link: &Link, timing: &Timing) -> Attempt {
+    async fn read_balances(&mut self, connection: &ClientConnection, timing: &Timing) -> Attempt {
         let select = format!(
             "SELECT {TIMELINE}, (SELECT string_agg(account || ' ' || balance, ',') FROM jepsen_bank), {CONFIRM}"
         );
         let sent = now();
-        let rows = match link.run(&select, timing.statement).await {
+        let rows = match connection.run(&select, timing.statement).await {
             Ok(rows) => rows,
-            Err(why) => return Attempt::Broken(why.why().to_owned()),
+            Err(why) => return Attempt::Broken(why.message().to_owned()),
         };
         self.reads.push(Read {
-            who: format!("{}/{}", self.name, self.reads.len()),
-            balances: balances(text(&rows, 1).unwrap_or_default()),
+            label: format!("{}/{}", self.name, self.reads.len()),
+            balances: parse_balances(first_row_field(&rows, 1).unwrap_or_default()),
         });
-        match timeline(text(&rows, 0)) {
+        match parse_timeline(first_row_field(&rows, 0)) {
             Some(timeline) => Attempt::Acked { sent, timeline },
             None => Attempt::Broken("an answer without a timeline".to_owned()),
         }
@@ -50,50 +50,50 @@ impl Bank {
 }
 
 impl Workload for Bank {
-    async fn call(&mut self, link: &Link, rng: &mut Rng, timing: &Timing) -> Attempt {
+    async fn call(&mut self, connection: &ClientConnection, rng: &mut Rng, timing: &Timing) -> Attempt {
         if rng.chance(40) {
-            return self.look(link, timing).await;
+            return self.read_balances(connection, timing).await;
         }
         let from = rng.below(ACCOUNTS.into());
         let to = (from + rng.between(1, u64::from(ACCOUNTS) - 1)) % u64::from(ACCOUNTS);
-        let timeline = match transfer(link, timing, from, to, rng.between(1, 30)).await {
+        let timeline = match transfer(connection, timing, from, to, rng.between(1, 30)).await {
             Ok(timeline) => timeline,
-            Err(why) => return rolled_back(link, timing, why).await,
+            Err(why) => return roll_back(connection, timing, why).await,
         };
         let sent = now();
-        match link.run("COMMIT", timing.statement).await {
+        match connection.run("COMMIT", timing.statement).await {
             Ok(_) => Attempt::Acked { sent, timeline },
-            Err(Failed::Refused(why)) => Attempt::Refused(why),
-            Err(Failed::Broken(why)) => Attempt::Broken(why),
+            Err(StatementError::Refused(why)) => Attempt::Refused(why),
+            Err(StatementError::Broken(why)) => Attempt::Broken(why),
         }
     }
 }
 
 /// Transfers `amount` if the balance allows it, without committing. Returns the server's timeline.
-async fn transfer(link: &Link, timing: &Timing, from: u64, to: u64, amount: u64) -> Result<u32, Failed> {
-    link.run("BEGIN ISOLATION LEVEL SERIALIZABLE", timing.statement)
+async fn transfer(connection: &ClientConnection, timing: &Timing, from: u64, to: u64, amount: u64) -> Result<u32, StatementError> {
+    connection.run("BEGIN ISOLATION LEVEL SERIALIZABLE", timing.statement)
         .await?;
     let select = format!("SELECT balance FROM jepsen_bank WHERE account = {from}");
-    let rows = link.run(&select, timing.statement).await?;
-    let balance: u64 = text(&rows, 0).and_then(|text| text.parse().ok()).unwrap_or(0);
+    let rows = connection.run(&select, timing.statement).await?;
+    let balance: u64 = first_row_field(&rows, 0).and_then(|text| text.parse().ok()).unwrap_or(0);
     if balance >= amount {
         for (account, sign) in [(from, '-'), (to, '+')] {
             let update =
                 format!("UPDATE jepsen_bank SET balance = balance {sign} {amount} WHERE account = {account}");
-            link.run(&update, timing.statement).await?;
+            connection.run(&update, timing.statement).await?;
         }
     }
-    let rows = link
+    let rows = connection
         .run(&format!("SELECT {TIMELINE}, {CONFIRM}"), timing.statement)
         .await?;
-    timeline(text(&rows, 0)).ok_or_else(|| Failed::Broken("an answer without a timeline".to_owned()))
+    parse_timeline(first_row_field(&rows, 0)).ok_or_else(|| StatementError::Broken("an answer without a timeline".to_owned()))
 }
 
 /// Parses balances in the format `0 100,1 95`.
-pub fn balances(text: &str) -> BTreeMap<u32, i64> {
+pub fn parse_balances(text: &str) -> BTreeMap<u32, i64> {
     text.split(',')
-        .filter_map(|one| {
-            let (account, balance) = one.split_once(' ')?;
+        .filter_map(|entry| {
+            let (account, balance) = entry.split_once(' ')?;
             Some((account.parse().ok()?, balance.parse().ok()?))
         })
         .collect()
@@ -104,8 +104,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_balances_as_they_are_asked_for() {
-        assert_eq!(balances("0 100,1 -5"), BTreeMap::from([(0, 100), (1, -5)]));
-        assert_eq!(balances(""), BTreeMap::new());
+    fn parses_balances() {
+        assert_eq!(parse_balances("0 100,1 -5"), BTreeMap::from([(0, 100), (1, -5)]));
+        assert_eq!(parse_balances(""), BTreeMap::new());
     }
 }

@@ -1,6 +1,6 @@
 //! The client loop: connects, runs a workload's calls, records the results, and reconnects.
 
-use super::link::{Link, Route};
+use super::connection::{ClientConnection, Route};
 use crate::checker::Nanos;
 use crate::checker::one_writer::Ack;
 use crate::rng::Rng;
@@ -29,7 +29,7 @@ pub enum Attempt {
     /// A write was acknowledged. For a transaction, `sent` is the time at which `COMMIT` was sent.
     Acked { sent: Nanos, timeline: u32 },
     /// The call had several writes acknowledged. `broken` holds the error if the connection then failed.
-    Went {
+    AckedMany {
         writes: Vec<Write>,
         broken: Option<String>,
     },
@@ -53,7 +53,7 @@ pub struct Write {
 /// Generates a client's calls and records their results.
 pub trait Workload: Send {
     /// Makes one call and records what the checkers need.
-    fn call(&mut self, link: &Link, rng: &mut Rng, timing: &Timing) -> impl Future<Output = Attempt> + Send;
+    fn call(&mut self, connection: &ClientConnection, rng: &mut Rng, timing: &Timing) -> impl Future<Output = Attempt> + Send;
 
     /// Returns the server that acknowledged the last call, if the call queried it. Otherwise the connection's initial
     /// server is assumed.
@@ -64,12 +64,12 @@ pub trait Workload: Send {
 
 /// Progress counters that the clients share and the nemesis polls.
 #[derive(Debug, Default)]
-pub struct Live {
+pub struct ClientProgress {
     acked: AtomicU64,
     last_sent: AtomicU64,
 }
 
-impl Live {
+impl ClientProgress {
     /// Returns the number of acknowledged writes so far.
     pub fn acked(&self) -> u64 {
         self.acked.load(Ordering::Relaxed)
@@ -83,7 +83,7 @@ impl Live {
 
 /// A client's records that are independent of its workload.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct ClientLog {
     /// Every acknowledged write.
     pub acks: Vec<Ack>,
     /// The number of failed calls and connection attempts, by error message.
@@ -100,44 +100,44 @@ pub struct Client<W> {
 }
 
 impl<W: Workload> Client<W> {
-    /// Runs until `stopped` is set, reconnecting after failures. Updates every counter in `live`.
-    pub async fn run(mut self, live: &[&Live], stopped: watch::Receiver<bool>) -> (W, Seen) {
-        let mut seen = Seen::default();
+    /// Runs until `stopped` is set, reconnecting after failures. Updates every counter in `progress`.
+    pub async fn run(mut self, progress: &[&ClientProgress], stopped: watch::Receiver<bool>) -> (W, ClientLog) {
+        let mut log = ClientLog::default();
         while !*stopped.borrow() {
             match self.route.connect(self.timing.connect).await {
-                Ok(link) => {
-                    let why = self.serve(&link, live, &stopped, &mut seen).await;
+                Ok(connection) => {
+                    let why = self.run_calls(&connection, progress, &stopped, &mut log).await;
                     if let Some(why) = why {
-                        *seen.failures.entry(why).or_default() += 1;
+                        *log.failures.entry(why).or_default() += 1;
                     }
                 }
-                Err(why) => *seen.failures.entry(format!("connect: {why:#}")).or_default() += 1,
+                Err(why) => *log.failures.entry(format!("connect: {why:#}")).or_default() += 1,
             }
             sleep(self.timing.retry).await;
         }
-        (self.workload, seen)
+        (self.workload, log)
     }
 
     /// Makes calls until the client is stopped or the connection fails. Returns the error in the latter case.
-    async fn serve(
+    async fn run_calls(
         &mut self,
-        link: &Link,
-        live: &[&Live],
+        connection: &ClientConnection,
+        progress: &[&ClientProgress],
         stopped: &watch::Receiver<bool>,
-        seen: &mut Seen,
+        log: &mut ClientLog,
     ) -> Option<String> {
         while !*stopped.borrow() {
-            if self.route.is_loyal() {
-                match link.is_standby(self.timing.statement).await {
+            if self.route.is_pinned() {
+                match connection.is_standby(self.timing.statement).await {
                     Ok(false) => {}
                     Ok(true) => {
                         sleep(4 * self.timing.retry).await;
                         continue;
                     }
-                    Err(why) => return Some(why.why().to_owned()),
+                    Err(why) => return Some(why.message().to_owned()),
                 }
             }
-            match self.workload.call(link, &mut self.rng, &self.timing).await {
+            match self.workload.call(connection, &mut self.rng, &self.timing).await {
                 Attempt::Acked { sent, timeline } => {
                     let acked = now();
                     let write = Write {
@@ -145,17 +145,17 @@ impl<W: Workload> Client<W> {
                         acked,
                         timeline,
                     };
-                    self.note(write, link, live, seen);
+                    self.record_ack(write, connection, progress, log);
                 }
-                Attempt::Went { writes, broken } => {
+                Attempt::AckedMany { writes, broken } => {
                     for write in writes {
-                        self.note(write, link, live, seen);
+                        self.record_ack(write, connection, progress, log);
                     }
                     if broken.is_some() {
                         return broken;
                     }
                 }
-                Attempt::Refused(why) => *seen.failures.entry(why).or_default() += 1,
+                Attempt::Refused(why) => *log.failures.entry(why).or_default() += 1,
                 Attempt::Broken(why) => return Some(why),
             }
             sleep(self.timing.pace).await;
@@ -163,18 +163,18 @@ impl<W: Workload> Client<W> {
         None
     }
 
-    fn note(&self, write: Write, link: &Link, live: &[&Live], seen: &mut Seen) {
-        seen.acks.push(Ack {
+    fn record_ack(&self, write: Write, connection: &ClientConnection, progress: &[&ClientProgress], log: &mut ClientLog) {
+        log.acks.push(Ack {
             sent: write.sent,
             acked: write.acked,
-            server: self.workload.server().unwrap_or(&link.server).to_owned(),
+            server: self.workload.server().unwrap_or(&connection.server).to_owned(),
             timeline: write.timeline,
-            database: link.database.clone(),
+            database: connection.database.clone(),
             client: self.name.clone(),
         });
-        for live in live {
-            live.acked.fetch_add(1, Ordering::Relaxed);
-            live.last_sent.fetch_max(write.sent, Ordering::Relaxed);
+        for progress in progress {
+            progress.acked.fetch_add(1, Ordering::Relaxed);
+            progress.last_sent.fetch_max(write.sent, Ordering::Relaxed);
         }
     }
 }

@@ -7,7 +7,7 @@
 mod append;
 mod bank;
 mod client;
-mod link;
+mod connection;
 mod procedure;
 mod read_after_write;
 mod register;
@@ -16,13 +16,13 @@ mod tables;
 
 pub use append::Append;
 pub use bank::{ACCOUNTS, Bank, TOTAL};
-pub use client::{Attempt, Client, Live, Seen, Timing, Workload};
-pub use link::{Failed, Link, Route, Rows};
+pub use client::{Attempt, Client, ClientProgress, ClientLog, Timing, Workload};
+pub use connection::{StatementError, ClientConnection, Route, Rows};
 pub use procedure::Procedure;
 pub use read_after_write::ReadAfterWrite;
 pub use register::Register;
 pub use set::Set;
-pub use tables::{Last, prepare, read_last, read_set};
+pub use tables::{FinalData, prepare, read_tables, read_set};
 
 /// The kind of workload.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -54,12 +54,12 @@ impl Kind {
 
     /// Returns whether this workload runs a client on `route`. The procedure workload tests one server's behavior, so
     /// it uses only direct routes. The read-after-write workload uses only routes that follow the primary.
-    pub fn takes(self, route: &Route) -> bool {
+    pub fn uses_route(self, route: &Route) -> bool {
         match self {
             // Only this workload asks which server ran each statement.
             _ if matches!(route, Route::Pooler(_)) => self == Kind::Set,
-            Kind::Procedure => route.is_loyal(),
-            Kind::ReadAfterWrite => !route.is_loyal(),
+            Kind::Procedure => route.is_pinned(),
+            Kind::ReadAfterWrite => !route.is_pinned(),
             _ => true,
         }
     }

@@ -5,7 +5,7 @@
 //! client or a standby. The procedure waits for an external program instead, so its backend keeps running.
 
 use super::client::{Attempt, Timing, Workload, Write, now};
-use super::link::{Link, Notices, timeline};
+use super::connection::{ClientConnection, Notices, parse_timeline};
 use crate::checker::set::{Element, History};
 use crate::rng::Rng;
 use lab::Mono;
@@ -16,11 +16,11 @@ use tokio::time::sleep;
 const ROWS: u64 = 70;
 
 /// The pause after a call.
-const REST: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_secs(2);
 
 /// The margin for converting the server's wall clock to the monotonic clock, since the two are not read at the same
 /// instant.
-const CLOCKS_NS: u64 = 1_000_000;
+const CLOCK_SLACK_NS: u64 = 1_000_000;
 
 /// The SQL that creates the procedure before the run.
 pub const DEFINITION: &str = "
@@ -60,12 +60,12 @@ impl Procedure {
     }
 
     /// Records the commits that the notices report.
-    fn note(&mut self, heard: Notices) -> Vec<Write> {
+    fn record_commits(&mut self, notices: Notices) -> Vec<Write> {
         let mut writes = Vec::new();
-        for (acked, said) in heard {
-            if let Some((seq, timeline, began)) = committed(&said) {
+        for (acked, notice) in notices {
+            if let Some((seq, timeline, began)) = parse_commit_notice(&notice) {
                 self.history.acked.insert((self.number, seq));
-                let sent = Mono::of_wall_clock(began).nanos().saturating_sub(CLOCKS_NS);
+                let sent = Mono::from_wall_clock(began).nanos().saturating_sub(CLOCK_SLACK_NS);
                 writes.push(Write {
                     sent: sent.min(acked),
                     acked,
@@ -78,34 +78,34 @@ impl Procedure {
 }
 
 impl Workload for Procedure {
-    async fn call(&mut self, link: &Link, _: &mut Rng, timing: &Timing) -> Attempt {
+    async fn call(&mut self, connection: &ClientConnection, _: &mut Rng, timing: &Timing) -> Attempt {
         let from = self.next;
         self.next += ROWS;
         let call = format!("CALL jepsen_insert({}, {from}, {ROWS})", self.number);
         let began = now();
-        let ended = link.run(&call, timing.statement).await;
-        let writes = self.note(link.heard());
+        let result = connection.run(&call, timing.statement).await;
+        let writes = self.record_commits(connection.take_notices());
         let all = (from..from + ROWS).map(|seq| (self.number, seq));
-        let silent: Vec<Element> = all
+        let unreported: Vec<Element> = all
             .filter(|element| !self.history.acked.contains(element))
             .collect();
         // Any of these may have committed, because its notice may have been lost.
-        self.history.unknown.extend(silent);
-        let broken = ended.err().map(|why| why.why().to_owned());
+        self.history.unknown.extend(unreported);
+        let broken = result.err().map(|why| why.message().to_owned());
         if broken.is_none() {
-            sleep(REST).await;
+            sleep(PAUSE).await;
         }
         debug_assert!(writes.iter().all(|write| write.acked >= began));
-        Attempt::Went { writes, broken }
+        Attempt::AckedMany { writes, broken }
     }
 }
 
 /// Parses a commit notice into the row's sequence number, its timeline, and its start time in microseconds since the
 /// Unix epoch.
-fn committed(said: &str) -> Option<(u64, u32, u64)> {
-    let mut words = said.strip_prefix("committed ")?.split(' ');
+fn parse_commit_notice(notice: &str) -> Option<(u64, u32, u64)> {
+    let mut words = notice.strip_prefix("committed ")?.split(' ');
     let (seq, written_on, began) = (words.next()?, words.next(), words.next()?);
-    Some((seq.parse().ok()?, timeline(written_on)?, began.parse().ok()?))
+    Some((seq.parse().ok()?, parse_timeline(written_on)?, began.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -113,18 +113,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_the_procedure_says() {
+    fn parses_commit_notices() {
         assert_eq!(
-            committed("committed 71 0000000A 1760000000000000"),
+            parse_commit_notice("committed 71 0000000A 1760000000000000"),
             Some((71, 10, 1_760_000_000_000_000))
         );
-        assert_eq!(committed("something else"), None);
+        assert_eq!(parse_commit_notice("something else"), None);
     }
 
     #[test]
-    fn a_row_that_nobody_heard_of_may_be_there() {
+    fn commit_notice_marks_row_as_acknowledged() {
         let mut procedure = Procedure::new(1);
-        let writes = procedure.note(vec![(now(), "committed 5 00000002 1760000000000000".to_owned())]);
+        let writes = procedure.record_commits(vec![(now(), "committed 5 00000002 1760000000000000".to_owned())]);
         assert_eq!(writes.len(), 1);
         assert!(procedure.history.acked.contains(&(1, 5)));
     }

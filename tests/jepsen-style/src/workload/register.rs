@@ -1,8 +1,8 @@
 //! The register workload: read, write and compare-and-set, each as one statement.
 
 use super::client::{Attempt, Timing, Workload, now};
-use super::link::{CONFIRM, Link, Rows, TIMELINE, text, timeline};
-use crate::checker::register::{Answer, Call, Op};
+use super::connection::{CONFIRM, ClientConnection, Rows, TIMELINE, first_row_field, parse_timeline};
+use crate::checker::register::{Reply, Call, Op};
 use crate::rng::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const CALLS_PER_KEY: u64 = 120;
 
 /// How many registers are in use at a time.
-const KEYS_AT_ONCE: u64 = 3;
+const ACTIVE_KEYS: u64 = 3;
 
 /// One client's calls.
 #[derive(Debug)]
 pub struct Register {
-    calls_of_all: Arc<AtomicU64>,
+    shared_call_count: Arc<AtomicU64>,
     keys: u64,
     /// The key and value that this client saw last. A compare-and-set uses it as the expected value.
-    last: (u32, u64),
+    last_seen: (u32, u64),
     next_value: u64,
     /// The recorded calls and their results.
     pub ops: Vec<Op>,
@@ -28,11 +28,11 @@ pub struct Register {
 
 impl Register {
     /// Creates the workload for client `number`, on `keys` registers. All clients share the counter.
-    pub fn new(number: u32, keys: u64, calls_of_all: Arc<AtomicU64>) -> Register {
+    pub fn new(number: u32, keys: u64, shared_call_count: Arc<AtomicU64>) -> Register {
         Register {
-            calls_of_all,
+            shared_call_count,
             keys,
-            last: (0, 0),
+            last_seen: (0, 0),
             // Each value is written only once, so that a read identifies the write that it saw.
             next_value: u64::from(number) * 1_000_000_000,
             ops: Vec::new(),
@@ -40,9 +40,9 @@ impl Register {
     }
 
     fn choose(&mut self, rng: &mut Rng) -> (u32, Call) {
-        let calls = self.calls_of_all.fetch_add(1, Ordering::Relaxed);
-        let generation = calls / (CALLS_PER_KEY * KEYS_AT_ONCE);
-        let key = (generation * KEYS_AT_ONCE + rng.below(KEYS_AT_ONCE)).min(self.keys - 1) as u32;
+        let calls = self.shared_call_count.fetch_add(1, Ordering::Relaxed);
+        let generation = calls / (CALLS_PER_KEY * ACTIVE_KEYS);
+        let key = (generation * ACTIVE_KEYS + rng.below(ACTIVE_KEYS)).min(self.keys - 1) as u32;
         let choice = rng.below(3);
         if choice == 0 {
             return (key, Call::Read);
@@ -52,13 +52,13 @@ impl Register {
         if choice == 1 {
             return (key, Call::Write(to));
         }
-        let from = if self.last.0 == key { self.last.1 } else { 0 };
+        let from = if self.last_seen.0 == key { self.last_seen.1 } else { 0 };
         (key, Call::Cas { from, to })
     }
 }
 
 impl Workload for Register {
-    async fn call(&mut self, link: &Link, rng: &mut Rng, timing: &Timing) -> Attempt {
+    async fn call(&mut self, connection: &ClientConnection, rng: &mut Rng, timing: &Timing) -> Attempt {
         let (key, call) = self.choose(rng);
         let statement = match call {
             Call::Read => format!("SELECT {TIMELINE}, v, {CONFIRM} FROM jepsen_register WHERE k = {key}"),
@@ -72,47 +72,47 @@ impl Workload for Register {
             ),
         };
         let invoked = now();
-        let result = link.run(&statement, timing.statement).await;
+        let result = connection.run(&statement, timing.statement).await;
         let returned = now();
-        let answer = match &result {
-            Ok(rows) => answered(call, rows),
-            Err(_) => Some(Answer::Unknown),
+        let reply = match &result {
+            Ok(rows) => parse_reply(call, rows),
+            Err(_) => Some(Reply::Unknown),
         };
-        let Some(answer) = answer else {
+        let Some(reply) = reply else {
             return Attempt::Broken(format!("an answer that makes no sense: {result:?}"));
         };
-        match (call, answer) {
-            (_, Answer::Value(value)) => self.last = (key, value),
-            (Call::Write(to), Answer::Written) | (Call::Cas { to, .. }, Answer::Swapped(true)) => {
-                self.last = (key, to);
+        match (call, reply) {
+            (_, Reply::Value(value)) => self.last_seen = (key, value),
+            (Call::Write(to), Reply::Written) | (Call::Cas { to, .. }, Reply::Swapped(true)) => {
+                self.last_seen = (key, to);
             }
             _ => {}
         }
         self.ops.push(Op {
             key,
             call,
-            answer,
+            reply,
             invoked,
             returned,
         });
         match result {
-            Ok(rows) => match timeline(text(&rows, 0)) {
+            Ok(rows) => match parse_timeline(first_row_field(&rows, 0)) {
                 Some(timeline) => Attempt::Acked {
                     sent: invoked,
                     timeline,
                 },
                 None => Attempt::Broken("an answer without a timeline".to_owned()),
             },
-            Err(why) => Attempt::Broken(why.why().to_owned()),
+            Err(why) => Attempt::Broken(why.message().to_owned()),
         }
     }
 }
 
-fn answered(call: Call, rows: &Rows) -> Option<Answer> {
-    let value = text(rows, 1);
+fn parse_reply(call: Call, rows: &Rows) -> Option<Reply> {
+    let value = first_row_field(rows, 1);
     match call {
-        Call::Read => Some(Answer::Value(value?.parse().ok()?)),
-        Call::Write(_) => value.map(|_| Answer::Written),
-        Call::Cas { .. } => Some(Answer::Swapped(value.is_some())),
+        Call::Read => Some(Reply::Value(value?.parse().ok()?)),
+        Call::Write(_) => value.map(|_| Reply::Written),
+        Call::Cas { .. } => Some(Reply::Swapped(value.is_some())),
     }
 }

@@ -1,7 +1,7 @@
 //! The set workload: inserts of unique rows.
 
 use super::client::{Attempt, Timing, Workload, now};
-use super::link::{Link, SERVER, TIMELINE, text, timeline};
+use super::connection::{ClientConnection, SERVER, TIMELINE, first_row_field, parse_timeline};
 use crate::checker::set::History;
 use crate::rng::Rng;
 
@@ -32,7 +32,7 @@ impl Workload for Set {
         self.server.as_deref()
     }
 
-    async fn call(&mut self, link: &Link, _: &mut Rng, timing: &Timing) -> Attempt {
+    async fn call(&mut self, connection: &ClientConnection, _: &mut Rng, timing: &Timing) -> Attempt {
         self.seq += 1;
         let element = (self.number, self.seq);
         let insert = format!(
@@ -40,11 +40,11 @@ impl Workload for Set {
             self.number, self.seq
         );
         let sent = now();
-        match link.run(&insert, timing.statement).await {
+        match connection.run(&insert, timing.statement).await {
             Ok(rows) => {
                 self.history.acked.insert(element);
-                self.server = text(&rows, 1).map(str::to_owned);
-                match timeline(text(&rows, 0)) {
+                self.server = first_row_field(&rows, 1).map(str::to_owned);
+                match parse_timeline(first_row_field(&rows, 0)) {
                     Some(timeline) => Attempt::Acked { sent, timeline },
                     None => Attempt::Broken("an insert without a timeline".to_owned()),
                 }
@@ -52,7 +52,7 @@ impl Workload for Set {
             // An error does not prove that the insert was rolled back.
             Err(why) => {
                 self.history.unknown.insert(element);
-                Attempt::Broken(why.why().to_owned())
+                Attempt::Broken(why.message().to_owned())
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Creates the workloads' tables before the run, and reads them afterward.
 
-use super::append::elements;
-use super::bank::{ACCOUNTS, TOTAL, balances};
-use super::link::{Route, Rows};
+use super::append::parse_elements;
+use super::bank::{ACCOUNTS, TOTAL, parse_balances};
+use super::connection::{Route, Rows};
 use super::procedure::DEFINITION;
 use crate::checker::set::Element;
 use anyhow::{Context, Result, anyhow};
@@ -11,11 +11,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Generous, because the tables may be large.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The contents of the tables after the run.
 #[derive(Debug, Default)]
-pub struct Last {
+pub struct FinalData {
     /// Each element of the set, with its number of occurrences.
     pub set: BTreeMap<Element, u64>,
     pub lists: BTreeMap<u32, Vec<u64>>,
@@ -29,7 +29,7 @@ pub async fn prepare(primary: SocketAddr, keys: u64, local_commits: bool) -> Res
         true => "ALTER ROLE postgres SET synchronous_commit = local;",
         false => "",
     };
-    let each = TOTAL / i64::from(ACCOUNTS);
+    let initial_balance = TOTAL / i64::from(ACCOUNTS);
     run(
         primary,
         &format!(
@@ -39,7 +39,7 @@ pub async fn prepare(primary: SocketAddr, keys: u64, local_commits: bool) -> Res
              CREATE TABLE jepsen_bank (account int PRIMARY KEY, balance bigint NOT NULL);
              INSERT INTO jepsen_register SELECT k, 0 FROM generate_series(0, {keys} - 1) k;
              INSERT INTO jepsen_append SELECT k, '{{}}' FROM generate_series(0, {keys} - 1) k;
-             INSERT INTO jepsen_bank SELECT a, {each} FROM generate_series(0, {ACCOUNTS} - 1) a;
+             INSERT INTO jepsen_bank SELECT a, {initial_balance} FROM generate_series(0, {ACCOUNTS} - 1) a;
              CREATE TABLE jepsen_read_after_write (client int, seq bigint, PRIMARY KEY (client, seq));
              {DEFINITION}
              {commits}
@@ -55,19 +55,19 @@ pub async fn prepare(primary: SocketAddr, keys: u64, local_commits: bool) -> Res
 /// # Errors
 ///
 /// Fails if a table cannot be read or contains a malformed value.
-pub async fn read_last(primary: SocketAddr) -> Result<Last> {
-    let mut last = Last {
+pub async fn read_tables(primary: SocketAddr) -> Result<FinalData> {
+    let mut data = FinalData {
         set: read_set(primary).await?,
-        ..Last::default()
+        ..FinalData::default()
     };
     for row in run(primary, "SELECT k, v FROM jepsen_register WHERE v <> 0").await? {
         let [key, value] = numbers(&row)?;
-        last.registers.insert(key as u32, value);
+        data.registers.insert(key as u32, value);
     }
     for row in run(primary, "SELECT k, v FROM jepsen_append WHERE v <> '{}'").await? {
         let [key] = numbers(&row)?;
-        let list = elements(row.get(1).and_then(Option::as_deref)).context("a list")?;
-        last.lists.insert(key as u32, list);
+        let list = parse_elements(row.get(1).and_then(Option::as_deref)).context("a list")?;
+        data.lists.insert(key as u32, list);
     }
     let rows = run(
         primary,
@@ -75,8 +75,8 @@ pub async fn read_last(primary: SocketAddr) -> Result<Last> {
     )
     .await?;
     let text = rows.first().and_then(|row| row.first()?.as_deref());
-    last.balances = balances(text.unwrap_or_default());
-    Ok(last)
+    data.balances = parse_balances(text.unwrap_or_default());
+    Ok(data)
 }
 
 /// Reads each element of the set with its number of occurrences.
@@ -99,9 +99,9 @@ async fn run(server: SocketAddr, statements: &str) -> Result<Rows> {
         name: "the last look".to_owned(),
         server,
     };
-    let link = route.connect(PATIENCE).await?;
-    let rows = link.run(statements, PATIENCE).await;
-    rows.map_err(|why| anyhow!("{server}: {}", why.why()))
+    let connection = route.connect(STATEMENT_TIMEOUT).await?;
+    let rows = connection.run(statements, STATEMENT_TIMEOUT).await;
+    rows.map_err(|why| anyhow!("{server}: {}", why.message()))
 }
 
 fn numbers<const N: usize>(row: &[Option<String>]) -> Result<[u64; N]> {

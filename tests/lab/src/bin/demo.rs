@@ -42,11 +42,11 @@ struct Summary {
 async fn main() -> ExitCode {
     let args = Args::parse();
     // Ctrl-C drops the demo's future, which cleans up as after a failure.
-    let told = tokio::select! {
-        told = tell(&args) => told,
+    let result = tokio::select! {
+        result = run_demo(&args) => result,
         why = lab::interrupted() => Err(why),
     };
-    match told {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("demo: {e:#}");
@@ -61,71 +61,71 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn tell(args: &Args) -> Result<()> {
+async fn run_demo(args: &Args) -> Result<()> {
     fs::create_dir_all(&args.out)
         .with_context(|| format!("could not create directory \"{}\"", args.out.display()))?;
     let stop_script = args.out.join("stop");
-    stop_earlier(&stop_script)?;
+    stop_previous_demo(&stop_script)?;
 
-    let began = Instant::now();
+    let started = Instant::now();
     let lab = if args.keep {
-        Lab::that_stays()?
+        Lab::persistent()?
     } else {
         Lab::new()?
     };
     let mut cluster = Cluster::builder(&lab, "demo").timing("default").build()?;
-    say("Starting three agents with empty data directories.");
+    print_step("Starting three agents with empty data directories.");
     cluster.start().await?;
     // Rewritten whenever the processes change, so that a demo that fails midway can be stopped too.
-    let stoppable = |cluster: &Cluster, haproxy: Option<&Haproxy>| match args.keep {
+    let update_stop_script = |cluster: &Cluster, haproxy: Option<&Haproxy>| match args.keep {
         true => write_stop_script(&stop_script, cluster, haproxy),
         false => Ok(()),
     };
-    stoppable(&cluster, None)?;
+    update_stop_script(&cluster, None)?;
     let primary = cluster.wait_all_in_sync(2 * DEADLINE).await?;
-    detail(&format!(
+    print_detail(&format!(
         "{primary} is the primary, and both standbys are in sync: {}",
-        seconds(began.elapsed())
+        seconds(started.elapsed())
     ));
 
     let backends: Result<Vec<Backend>> = cluster.data_nodes().map(backend).collect();
     let haproxy = Haproxy::start(&lab, &backends?).await?;
-    stoppable(&cluster, Some(&haproxy))?;
+    update_stop_script(&cluster, Some(&haproxy))?;
     Writer::prepare(cluster.node(&primary).pg_address()?).await?;
     let writer = Writer::start(Target::One(haproxy.read_write), WriterOptions::default());
     writer.wait_for_acks(500, DEADLINE).await?;
-    say("Four clients insert rows through HAProxy, one row per transaction.");
+    print_step("Four clients insert rows through HAProxy, one row per transaction.");
 
-    say(&format!(
+    print_step(&format!(
         "Simulating a power failure on {primary}: killing its agent and server."
     ));
     let cut = cluster.node_mut(&primary).power_off()?;
     // Writes that were in flight at the power cut may have been acknowledged by the old primary.
-    let back = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
+    let first_ack = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
     let successor = cluster.wait_for_primary(DEADLINE).await?;
-    detail(&format!(
+    print_detail(&format!(
         "{successor} is the primary; the first commit was acknowledged after {}",
-        ms(back.acked.since(cut))
+        ms(first_ack.acked.since(cut))
     ));
     writer.wait_for_acks(500, DEADLINE).await?;
 
     let restarted = Instant::now();
-    say(&format!("Restarting {primary}."));
+    print_step(&format!("Restarting {primary}."));
     cluster.node_mut(&primary).start().await?;
-    stoppable(&cluster, Some(&haproxy))?;
+    update_stop_script(&cluster, Some(&haproxy))?;
     let successor = cluster.wait_all_in_sync(2 * DEADLINE).await?;
-    detail(&format!(
+    print_detail(&format!(
         "{primary} is a standby of {successor} and is in sync: {}",
         seconds(restarted.elapsed())
     ));
 
-    say(&format!("Switching over: pgctl switchover --to {primary}"));
-    let ordered = Mono::now();
-    let answer = cluster
+    print_step(&format!("Switching over: pgctl switchover --to {primary}"));
+    let requested = Mono::now();
+    let output = cluster
         .pgctl_ok(&["switchover", "--to", &primary, "--yes"])
         .await?;
     let switched = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
-    quote(&answer);
+    print_quoted(&output);
     writer.wait_for_acks(500, DEADLINE).await?;
     let now_primary = cluster.wait_all_in_sync(2 * DEADLINE).await?;
     if now_primary != primary {
@@ -133,17 +133,17 @@ async fn tell(args: &Args) -> Result<()> {
     }
 
     let history = writer.stop().await;
-    let failover = history.longest_gap_between(cut, back.acked).length();
-    let switchover = history.longest_gap_between(ordered, switched.acked).length();
+    let failover = history.longest_gap_between(cut, first_ack.acked).length();
+    let switchover = history.longest_gap_between(requested, switched.acked).length();
     let verdict = verify(cluster.node(&primary).pg_address()?, &history).await?;
-    say("Cluster status:");
+    print_step("Cluster status:");
     for command in ["list", "history", "explain"] {
-        detail(&format!("$ pgctl {command}"));
-        quote(&cluster.pgctl_ok(&[command]).await?);
+        print_detail(&format!("$ pgctl {command}"));
+        print_quoted(&cluster.pgctl_ok(&[command]).await?);
     }
-    say("Client results:");
-    detail(&format!("failover write downtime:   {}", ms(failover)));
-    detail(&format!("switchover write downtime: {}", ms(switchover)));
+    print_step("Client results:");
+    print_detail(&format!("failover write downtime:   {}", ms(failover)));
+    print_detail(&format!("switchover write downtime: {}", ms(switchover)));
     report(&history, &verdict);
 
     let summary = Summary {
@@ -155,9 +155,9 @@ async fn tell(args: &Args) -> Result<()> {
     let file = args.out.join("summary.json");
     fs::write(&file, serde_json::to_string_pretty(&summary)? + "\n")
         .with_context(|| format!("could not write file \"{}\"", file.display()))?;
-    detail(&format!("results saved in {}", file.display()));
+    print_detail(&format!("results saved in {}", file.display()));
     if args.keep {
-        look_around(&cluster, &haproxy, &stop_script);
+        print_inspection_help(&cluster, &haproxy, &stop_script);
     }
     if !verdict.is_clean() {
         bail!(
@@ -189,22 +189,22 @@ fn backend(node: &lab::Node) -> Result<Backend> {
 }
 
 fn report(history: &History, verdict: &Verdict) {
-    detail(&format!("acknowledged rows: {}", history.acked()));
-    detail(&format!("lost rows:         {}", verdict.lost.len()));
-    detail(&format!(
+    print_detail(&format!("acknowledged rows: {}", history.acked()));
+    print_detail(&format!("lost rows:         {}", verdict.lost.len()));
+    print_detail(&format!(
         "writes with unknown outcome: {} (committed: {})",
         history.unknown.len(),
         verdict.unknown_present
     ));
 }
 
-fn look_around(cluster: &Cluster, haproxy: &Haproxy, stop_script: &Path) {
-    say("The cluster is still running. To inspect it:");
-    detail(&format!("export PGCTL_ENDPOINT={}", cluster.endpoints()));
+fn print_inspection_help(cluster: &Cluster, haproxy: &Haproxy, stop_script: &Path) {
+    print_step("The cluster is still running. To inspect it:");
+    print_detail(&format!("export PGCTL_ENDPOINT={}", cluster.endpoints()));
     if let Some(secret) = &cluster.secret {
-        detail(&format!("export PGCTL_SECRET_FILE={}", secret.display()));
+        print_detail(&format!("export PGCTL_SECRET_FILE={}", secret.display()));
     }
-    let pgctl = lab::binaries::ours("pgctl").map_or("pgctl".to_owned(), |path| path.display().to_string());
+    let pgctl = lab::binaries::pgctl_binary("pgctl").map_or("pgctl".to_owned(), |path| path.display().to_string());
     for command in [
         "list --watch",
         "explain",
@@ -213,35 +213,35 @@ fn look_around(cluster: &Cluster, haproxy: &Haproxy, stop_script: &Path) {
         "switchover",
         "--help",
     ] {
-        detail(&format!("{pgctl} {command}"));
+        print_detail(&format!("{pgctl} {command}"));
     }
     let address = haproxy.read_write;
-    detail(&format!(
+    print_detail(&format!(
         "psql -h {} -p {} -U postgres    # the primary, through HAProxy",
         address.ip(),
         address.port()
     ));
-    detail(&format!(
+    print_detail(&format!(
         "logs, data and configuration: {}",
         cluster.lab().dir().display()
     ));
-    say(&format!(
+    print_step(&format!(
         "To stop the cluster and delete its files: {}",
         stop_script.display()
     ));
 }
 
 /// Stops the cluster of an earlier `make demo KEEP=1`, so that clusters do not accumulate.
-fn stop_earlier(script: &Path) -> Result<()> {
+fn stop_previous_demo(script: &Path) -> Result<()> {
     if !script.exists() {
         return Ok(());
     }
-    say("Stopping the previous demo cluster.");
-    let done = std::process::Command::new("sh").arg(script).status();
-    let done = done.with_context(|| format!("could not run \"{}\"", script.display()))?;
-    if !done.success() {
+    print_step("Stopping the previous demo cluster.");
+    let status = std::process::Command::new("sh").arg(script).status();
+    let status = status.with_context(|| format!("could not run \"{}\"", script.display()))?;
+    if !status.success() {
         bail!(
-            "\"{}\" failed ({done}); stop that demo manually, then remove the script",
+            "\"{}\" failed ({status}); stop that demo manually, then remove the script",
             script.display()
         );
     }
@@ -253,7 +253,7 @@ fn write_stop_script(script: &Path, cluster: &Cluster, haproxy: Option<&Haproxy>
     let hosts = cluster
         .nodes()
         .iter()
-        .filter_map(|node| node.host().power_button());
+        .filter_map(|node| node.host().unshare_pid());
     let pids: Vec<String> = hosts
         .chain(haproxy.map(Haproxy::pid))
         .map(|pid| pid.to_string())
@@ -261,7 +261,7 @@ fn write_stop_script(script: &Path, cluster: &Cluster, haproxy: Option<&Haproxy>
     let lab = cluster.lab();
     let groups: Vec<String> = lab::CONTROL_GROUPS
         .iter()
-        .map(|dir| format!("{dir}/*{}*", lab.run()))
+        .map(|dir| format!("{dir}/*{}*", lab.run_id()))
         .collect();
     // A PID may have been reused by the time the script runs, so it checks that the command line contains the lab's
     // directory.
@@ -285,15 +285,15 @@ fn write_stop_script(script: &Path, cluster: &Cluster, haproxy: Option<&Haproxy>
         .context("could not make the stop script executable")
 }
 
-fn say(text: &str) {
+fn print_step(text: &str) {
     println!("\n{text}");
 }
 
-fn detail(text: &str) {
+fn print_detail(text: &str) {
     println!("    {text}");
 }
 
-fn quote(text: &str) {
+fn print_quoted(text: &str) {
     for line in text.lines() {
         println!("    | {line}");
     }

@@ -119,8 +119,8 @@ impl ClusterBuilder {
         entry.insert("path".to_owned(), path.display().to_string().into());
         entry.insert("key_file".to_owned(), key.display().to_string().into());
         let repositories = self.archive.entry("repositories");
-        if let toml::Value::Array(all) = repositories.or_insert_with(|| toml::Value::Array(Vec::new())) {
-            all.push(entry.into());
+        if let toml::Value::Array(entries) = repositories.or_insert_with(|| toml::Value::Array(Vec::new())) {
+            entries.push(entry.into());
         }
         self
     }
@@ -142,8 +142,8 @@ impl ClusterBuilder {
         entry.insert("compression".to_owned(), "lz4".into());
         entry.insert("s3".to_owned(), s3.into());
         let repositories = self.archive.entry("repositories");
-        if let toml::Value::Array(all) = repositories.or_insert_with(|| toml::Value::Array(Vec::new())) {
-            all.push(entry.into());
+        if let toml::Value::Array(entries) = repositories.or_insert_with(|| toml::Value::Array(Vec::new())) {
+            entries.push(entry.into());
         }
         self
     }
@@ -155,7 +155,7 @@ impl ClusterBuilder {
     }
 
     /// Uses a cluster secret and TLS, which is the default.
-    pub fn closed(mut self) -> Self {
+    pub fn with_secret(mut self) -> Self {
         self.without_secret = None;
         self
     }
@@ -223,7 +223,7 @@ impl ClusterBuilder {
                 // Append the run ID, because names derived from the cluster name, such as control groups, are global on
                 // the machine.
                 cluster: ClusterSection {
-                    name: format!("{}-{}", self.name, self.lab.run()),
+                    name: format!("{}-{}", self.name, self.lab.run_id()),
                     members: members.clone(),
                     follows: String::new(),
                 },
@@ -256,12 +256,12 @@ impl ClusterBuilder {
 
 /// Generates a secret with `pgctl secret new`, and returns the path of its file.
 pub fn new_secret(lab: &Lab, name: &str) -> Result<PathBuf> {
-    let made = Command::new(binaries::ours("pgctl")?)
+    let output = Command::new(binaries::pgctl_binary("pgctl")?)
         .args(["secret", "new"])
         .output();
-    let made = made.context("cannot run pgctl secret new")?;
+    let output = output.context("cannot run pgctl secret new")?;
     let file = lab.dir().join(format!("{name}.key"));
-    std::fs::write(&file, made.stdout).with_context(|| format!("cannot write {}", file.display()))?;
+    std::fs::write(&file, output.stdout).with_context(|| format!("cannot write {}", file.display()))?;
     std::fs::set_permissions(&file, Permissions::from_mode(0o600))?;
     Ok(file)
 }

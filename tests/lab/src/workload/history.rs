@@ -105,15 +105,15 @@ impl History {
     }
 
     fn find_two_writers(&self) -> Option<(&Ack, &Ack)> {
-        let mut first_of: BTreeMap<u32, &Ack> = BTreeMap::new();
+        let mut first_by_timeline: BTreeMap<u32, &Ack> = BTreeMap::new();
         for ack in &self.acks {
-            let first = first_of.entry(ack.timeline).or_insert(ack);
+            let first = first_by_timeline.entry(ack.timeline).or_insert(ack);
             if first.server != ack.server {
                 return Some((first, ack));
             }
         }
         self.acks.iter().find_map(|late| {
-            let newer = first_of.range(late.timeline + 1..).map(|(_, first)| *first);
+            let newer = first_by_timeline.range(late.timeline + 1..).map(|(_, first)| *first);
             newer
                 .into_iter()
                 .find(|newer| late.sent > newer.acked)
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_may_begin_before_the_fault_but_must_end_after_it() {
+    fn longest_gap_must_end_after_the_fault() {
         let h = history(vec![
             ack(1000, 1, 1),
             ack(4000, 1, 1),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_after_the_fault_is_a_gap_to_the_end() {
+    fn gap_lasts_until_end_without_later_acks() {
         let h = history(vec![ack(1000, 1, 1)]);
         assert_eq!(
             h.longest_gap(Mono::at_ms(1500)).length(),
@@ -183,13 +183,13 @@ mod tests {
     }
 
     #[test]
-    fn roles_that_move_and_come_back_are_not_two_writers() {
+    fn switching_back_is_not_split_brain() {
         let h = history(vec![ack(1000, 1, 1), ack(2000, 2, 2), ack(3000, 3, 1)]);
         assert!(h.two_writers().is_none());
     }
 
     #[test]
-    fn an_old_primary_that_goes_on_is_found() {
+    fn detects_late_write_on_old_primary() {
         let h = history(vec![ack(1000, 1, 1), ack(2000, 2, 2), ack(2500, 1, 1)]);
         let (newer, late) = h
             .two_writers()
@@ -198,18 +198,18 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_that_was_under_way_is_no_proof() {
-        let mut under_way = ack(2001, 1, 1);
-        under_way.sent = Mono::at_ms(1900);
+    fn in_flight_write_is_not_split_brain() {
+        let mut in_flight = ack(2001, 1, 1);
+        in_flight.sent = Mono::at_ms(1900);
         assert!(
-            history(vec![ack(1000, 1, 1), ack(2000, 2, 2), under_way])
+            history(vec![ack(1000, 1, 1), ack(2000, 2, 2), in_flight])
                 .two_writers()
                 .is_none()
         );
     }
 
     #[test]
-    fn one_timeline_on_two_servers_is_found() {
+    fn detects_two_servers_on_one_timeline() {
         assert!(
             history(vec![ack(1000, 2, 1), ack(2000, 2, 2)])
                 .two_writers()

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_damage_is_found() {
+    fn detects_lost_duplicate_and_fabricated_rows() {
         let present = BTreeMap::from([((1, 1), 1), ((1, 3), 2), ((1, 5), 1), ((9, 1), 1)]);
         let verdict = compare(&history(&[1, 2, 3], &[4, 5]), &present);
         assert_eq!(verdict.lost, [(1, 2)]);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_rows_may_be_there_or_not() {
+    fn unknown_rows_may_be_present_or_absent() {
         let present = BTreeMap::from([((1, 1), 1), ((1, 2), 1)]);
         assert!(compare(&history(&[1], &[2, 3]), &present).is_clean());
     }

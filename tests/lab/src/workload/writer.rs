@@ -64,13 +64,13 @@ impl Default for WriterOptions {
 ///
 /// Within this range, the pause is 2% of the downtime so far. That bounds the measurement error, and keeps connection
 /// attempts, each of which forks a backend, from taking CPU time away from the failover.
-const RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
+const RETRY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
 /// Running clients.
 #[derive(Debug)]
 pub struct Writer {
     stop: watch::Sender<bool>,
-    began: Mono,
+    started: Mono,
     log: Arc<Log>,
     clients: Vec<JoinHandle<()>>,
 }
@@ -94,7 +94,7 @@ impl Log {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failed(&self, why: &anyhow::Error) {
+    fn record_failure(&self, why: &anyhow::Error) {
         let mut entries = self.entries();
         let failure = entries
             .failures
@@ -116,7 +116,7 @@ impl Writer {
         let (stop, stopped) = watch::channel(false);
         let log = Arc::new(Log::default());
         let clients = (0..options.clients).map(|i| {
-            let client = LoneClient {
+            let client = WriterClient {
                 number: options.first_client + i,
                 target: target.clone(),
                 options: options.clone(),
@@ -127,7 +127,7 @@ impl Writer {
         });
         Writer {
             stop,
-            began: Mono::now(),
+            started: Mono::now(),
             clients: clients.collect(),
             log,
         }
@@ -202,7 +202,7 @@ impl Writer {
         acks.sort_by_key(|ack| ack.acked);
         History {
             run: Gap {
-                from: self.began,
+                from: self.started,
                 to: Mono::now(),
             },
             acks,
@@ -219,7 +219,7 @@ impl Drop for Writer {
     }
 }
 
-struct LoneClient {
+struct WriterClient {
     number: u32,
     target: Target,
     options: WriterOptions,
@@ -234,17 +234,17 @@ struct Session {
     timeline: u32,
 }
 
-impl LoneClient {
+impl WriterClient {
     async fn run(self) {
         let mut seq = 0;
-        let mut served = Mono::now();
+        let mut last_ack = Mono::now();
         while !*self.stopped.borrow() {
             let session = match self.connect().await {
                 Ok(session) => session,
                 Err(why) => {
-                    self.log.failed(&why);
-                    let without = Mono::now().since(served);
-                    sleep((without / 50).clamp(RETRY.0, RETRY.1)).await;
+                    self.log.record_failure(&why);
+                    let downtime = Mono::now().since(last_ack);
+                    sleep((downtime / 50).clamp(RETRY_PAUSE_RANGE.0, RETRY_PAUSE_RANGE.1)).await;
                     continue;
                 }
             };
@@ -252,10 +252,10 @@ impl LoneClient {
                 seq += 1;
                 if let Err(why) = self.insert(&session, seq).await {
                     self.log.entries().unknown.push((self.number, seq));
-                    self.log.failed(&why);
+                    self.log.record_failure(&why);
                     break;
                 }
-                served = Mono::now();
+                last_ack = Mono::now();
                 sleep(self.options.pace).await;
             }
         }
@@ -292,9 +292,9 @@ impl LoneClient {
             if mode.context("the query timed out")?? == [[Some("off".to_owned())]] {
                 break;
             }
-            sleep(RETRY.0).await;
+            sleep(RETRY_PAUSE_RANGE.0).await;
         }
-        let identified = timeout(self.options.connect, about(&client)).await;
+        let identified = timeout(self.options.connect, identify_server(&client)).await;
         let (server, timeline) = identified.context("the first query timed out")??;
         Ok(Session {
             client,
@@ -305,10 +305,10 @@ impl LoneClient {
 }
 
 /// Returns the server's own address and its timeline. Fails if the server is not writable.
-async fn about(client: &Connection) -> Result<(SocketAddr, u32)> {
-    let question = "SELECT host(inet_server_addr()), inet_server_port(), current_setting('transaction_read_only'), \
+async fn identify_server(client: &Connection) -> Result<(SocketAddr, u32)> {
+    let sql = "SELECT host(inet_server_addr()), inet_server_port(), current_setting('transaction_read_only'), \
                     CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_walfile_name(pg_current_wal_lsn()) END";
-    let row = client.query(question).await?.pop().context("no row")?;
+    let row = client.query(sql).await?.pop().context("no row")?;
     let field = |i: usize| row.get(i).and_then(Option::as_deref);
     if field(2) == Some("on") {
         bail!("not writable");

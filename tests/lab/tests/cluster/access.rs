@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::net::TcpStream;
-use trust::{Credentials, Trust, Who};
+use trust::{Credentials, Trust, Principal};
 
 /// The methods that each role may call. A role also has the rights of the roles before it. All other methods are
 /// reserved for agents.
@@ -78,29 +78,29 @@ const ADMIN: &[&str] = &[
 ];
 
 /// Returns the paths of all gRPC methods in the `.proto` files.
-fn calls() -> Result<Vec<String>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto/proto");
-    let mut calls = Vec::new();
-    for file in std::fs::read_dir(folder)? {
+fn grpc_method_paths() -> Result<Vec<String>> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto/proto");
+    let mut methods = Vec::new();
+    for file in std::fs::read_dir(dir)? {
         let text = std::fs::read_to_string(file?.path())?;
-        let word = |line: &str, after: &str| {
-            let rest = line.trim().strip_prefix(after)?;
+        let name_after = |line: &str, keyword: &str| {
+            let rest = line.trim().strip_prefix(keyword)?;
             rest.split([' ', ';', '(']).next().map(str::to_owned)
         };
         let (mut package, mut service) = (String::new(), String::new());
         for line in text.lines() {
-            package = word(line, "package ").unwrap_or(package);
-            service = word(line, "service ").unwrap_or(service);
-            calls.extend(word(line, "rpc ").map(|method| format!("/{package}.{service}/{method}")));
+            package = name_after(line, "package ").unwrap_or(package);
+            service = name_after(line, "service ").unwrap_or(service);
+            methods.extend(name_after(line, "rpc ").map(|method| format!("/{package}.{service}/{method}")));
         }
     }
-    Ok(calls)
+    Ok(methods)
 }
 
 type Client = SendRequest<Full<Bytes>>;
 
-async fn connect(agent: SocketAddr, access: &Path) -> Result<Client> {
-    let credentials = Credentials::open(access, Who::Admin("a test".to_owned()))?;
+async fn connect(agent: SocketAddr, credential_file: &Path) -> Result<Client> {
+    let credentials = Credentials::open(credential_file, Principal::Admin("a test".to_owned()))?;
     let trust = Trust {
         credentials: Some(Arc::new(credentials)),
         plaintext: false,
@@ -118,38 +118,38 @@ async fn is_denied(client: &mut Client, agent: SocketAddr, path: &str) -> Result
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .body(Full::new(Bytes::from_static(&[0; 5])))?;
-    let answer = client.send_request(request).await?;
-    let status = answer.headers().get("grpc-status");
+    let response = client.send_request(request).await?;
+    let status = response.headers().get("grpc-status");
     Ok(status.is_some_and(|status| status == PERMISSION_DENIED))
 }
 
 /// Calls every method with the credentials of a viewer, an operator and an admin. Skips the permitted calls that could
 /// change the cluster.
-pub async fn nobody_gets_more_than_their_role(agent: SocketAddr, accesses: [&Path; 3]) -> Result<()> {
-    let calls = calls()?;
+pub async fn check_role_permissions(agent: SocketAddr, credential_files: [&Path; 3]) -> Result<()> {
+    let methods = grpc_method_paths()?;
     ensure!(
-        calls.len() > VIEWER.len() + OPERATOR.len() + ADMIN.len(),
-        "{calls:?}"
+        methods.len() > VIEWER.len() + OPERATOR.len() + ADMIN.len(),
+        "{methods:?}"
     );
-    for known in [VIEWER, OPERATOR, ADMIN].concat() {
+    for method in [VIEWER, OPERATOR, ADMIN].concat() {
         ensure!(
-            calls.iter().any(|call| call.ends_with(&format!(".{known}"))),
-            "there is no call {known}"
+            methods.iter().any(|path| path.ends_with(&format!(".{method}"))),
+            "there is no call {method}"
         );
     }
-    for (role, access) in accesses.into_iter().enumerate() {
-        let mut client = connect(agent, access).await.context("no connection")?;
-        for call in &calls {
-            let is_of = |role: &[&str]| role.iter().any(|known| call.ends_with(&format!(".{known}")));
-            let needed = [VIEWER, OPERATOR, ADMIN].into_iter().position(is_of);
-            let may = needed.is_some_and(|needed| needed <= role);
-            if may && needed != Some(0) {
+    for (role, credential_file) in credential_files.into_iter().enumerate() {
+        let mut client = connect(agent, credential_file).await.context("no connection")?;
+        for path in &methods {
+            let allows = |role: &[&str]| role.iter().any(|method| path.ends_with(&format!(".{method}")));
+            let needed = [VIEWER, OPERATOR, ADMIN].into_iter().position(allows);
+            let allowed = needed.is_some_and(|needed| needed <= role);
+            if allowed && needed != Some(0) {
                 continue;
             }
-            let denied = is_denied(&mut client, agent, call).await?;
+            let denied = is_denied(&mut client, agent, path).await?;
             ensure!(
-                denied != may,
-                "{call} by role {role}: denied {denied}, allowed {may}"
+                denied != allowed,
+                "{path} by role {role}: denied {denied}, allowed {allowed}"
             );
         }
     }

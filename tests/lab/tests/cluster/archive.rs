@@ -1,6 +1,6 @@
 //! Tests WAL archiving, backups and restores, including that a failover leaves no gap in the archive.
 
-use crate::scene::{RECOVERY, Scene, check, with_goods, written};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, start_with_goods, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Host, Lab, Mono, OsUser, binaries, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Creates an empty directory for a repository.
-pub fn place(lab: &Lab) -> Result<PathBuf> {
+pub fn create_repository_dir(lab: &Lab) -> Result<PathBuf> {
     let path = lab.dir().join("repository");
     fs::create_dir(&path)?;
     Ok(path)
@@ -20,18 +20,18 @@ pub fn place(lab: &Lab) -> Result<PathBuf> {
 /// Returns the directories of the incarnations in a repository.
 pub fn incarnations(repository: &Path) -> Result<Vec<PathBuf>> {
     let clusters = fs::read_dir(repository)?.flatten();
-    let below = clusters
+    let entries = clusters
         .filter_map(|cluster| fs::read_dir(cluster.path()).ok())
         .flatten()
         .flatten();
-    Ok(below
+    Ok(entries
         .map(|it| it.path())
         .filter(|path| path.join("wal").is_dir())
         .collect())
 }
 
 /// A host to restore to. It has the binaries, but no agent.
-pub(crate) struct Rescue {
+pub(crate) struct RestoreHost {
     lab: Lab,
     host: Host,
     config: PathBuf,
@@ -40,14 +40,14 @@ pub(crate) struct Rescue {
     pub(crate) address: SocketAddr,
 }
 
-impl Rescue {
-    pub(crate) async fn new(lab: &Lab, cluster: &Cluster, name: &str) -> Result<Rescue> {
+impl RestoreHost {
+    pub(crate) async fn new(lab: &Lab, cluster: &Cluster, name: &str) -> Result<RestoreHost> {
         let mut host = lab.host(name)?;
         host.power_on().await?;
         lab.servers_run_as().make_dir(&host.dir().join("home"))?;
         let node = cluster.node("n1");
         let postgres = node.config.postgres.as_ref().context("n1 has a server")?;
-        Ok(Rescue {
+        Ok(RestoreHost {
             lab: lab.clone(),
             into: host.dir().join("home/data"),
             config: node.host().dir().join("node.toml"),
@@ -64,7 +64,7 @@ impl Rescue {
     /// Runs `sudo pgctl`: the server's account cannot read `node.toml`.
     pub(crate) fn pgctl(&self, args: &[&str]) -> Result<String> {
         self.host
-            .output(&OsUser::current()?, &binaries::ours("pgctl")?, args)
+            .output(&OsUser::current()?, &binaries::pgctl_binary("pgctl")?, args)
     }
 
     /// Runs `pgctl restore` with the given recovery target options.
@@ -92,13 +92,13 @@ impl Rescue {
     /// from those files without recovery.
     pub(crate) fn restore_killed_after(&self, pause: Duration) -> Result<bool> {
         let (config, into) = (self.config.display().to_string(), self.into.display().to_string());
-        let words = ["restore", "--config", &config, "--into", &into];
-        let pgctl = binaries::ours("pgctl")?;
+        let args = ["restore", "--config", &config, "--into", &into];
+        let pgctl = binaries::pgctl_binary("pgctl")?;
         let log = self.host.dir().join("killed.log");
-        let mut run = self.host.run(&OsUser::current()?, &log, &pgctl, &words)?;
+        let mut run = self.host.run(&OsUser::current()?, &log, &pgctl, &args)?;
         std::thread::sleep(pause);
-        let over = run.ended()?.is_some();
-        if !over {
+        let finished = run.exit_status()?.is_some();
+        if !finished {
             run.signal(Signal::SIGKILL)?;
         }
         // The control file is written last. A server cannot start without it, and with it `recovery.signal` must exist.
@@ -111,7 +111,7 @@ impl Rescue {
         Ok(promotes_early)
     }
 
-    pub(crate) fn start_only(&self) -> Result<()> {
+    pub(crate) fn start_without_waiting(&self) -> Result<()> {
         let into = self.into.display().to_string();
         // Each lab host has its own address.
         let listen = format!("-c listen_addresses={}", self.address.ip());
@@ -124,17 +124,17 @@ impl Rescue {
     }
 
     pub(crate) async fn start(&self) -> Result<()> {
-        self.start_only()?;
-        let answers = wait_until("the restored server answers", RECOVERY, || async {
+        self.start_without_waiting()?;
+        let responding = wait_until("the restored server answers", RECOVERY_TIMEOUT, || async {
             sql::value(self.address, "SELECT 1").await
         })
         .await;
-        answers.with_context(|| self.said())?;
+        responding.with_context(|| self.log_tail())?;
         Ok(())
     }
 
     /// Returns the tail of the restored server's log.
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let mut all = fs::read_to_string(self.host.dir().join("home/log")).unwrap_or_default();
         for entry in fs::read_dir(self.into.join("log"))
             .into_iter()
@@ -148,19 +148,19 @@ impl Rescue {
     }
 
     /// Restores to the end of the archive, and compares the writers' rows with those of the server at `source`.
-    pub(crate) async fn restores_all_of(&self, source: SocketAddr) -> Result<()> {
+    pub(crate) async fn verify_full_restore(&self, source: SocketAddr) -> Result<()> {
         let content = "SELECT count(*) || ' ' || md5(string_agg(w::text, ',' ORDER BY w::text)) FROM public.lab_writes w";
-        let ours = sql::value(source, content).await?;
+        let expected = sql::value(source, content).await?;
         self.restore(&[])?;
         self.start().await?;
         let same = wait_until("the restored server has every row", DEADLINE, || async {
-            let theirs = sql::value(self.address, content).await?;
-            ensure!(theirs == ours, "{theirs} instead of {ours}");
+            let actual = sql::value(self.address, content).await?;
+            ensure!(actual == expected, "{actual} instead of {expected}");
             Ok(())
         })
         .await;
         same.inspect_err(|error| lab::forbid_retry(error))
-            .with_context(|| self.said())?;
+            .with_context(|| self.log_tail())?;
         self.stop()
     }
 
@@ -177,10 +177,10 @@ impl Rescue {
 
 /// Returns the path of the newest segment in the repository.
 pub fn newest_segment(repository: &Path) -> Result<PathBuf> {
-    let mut folders = vec![repository.to_owned()];
+    let mut dirs = vec![repository.to_owned()];
     let mut segments = Vec::new();
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder)? {
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             let name = path
                 .file_name()
@@ -188,7 +188,7 @@ pub fn newest_segment(repository: &Path) -> Result<PathBuf> {
                 .to_string_lossy()
                 .into_owned();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
             } else if name.len() == 24 && path.to_string_lossy().contains("/wal/") {
                 segments.push((name, path));
             }
@@ -199,40 +199,40 @@ pub fn newest_segment(repository: &Path) -> Result<PathBuf> {
 }
 
 /// Returns the JSON output of `pgctl wal holes`, whether or not there are gaps.
-async fn holes(cluster: &Cluster) -> Result<Value> {
-    let config = cluster.config_of("n1");
-    let done = cluster
+async fn wal_gaps(cluster: &Cluster) -> Result<Value> {
+    let config = cluster.config_path("n1");
+    let output = cluster
         .pgctl(&["wal", "holes", "-o", "json", "--config", &config])
         .await?;
-    serde_json::from_slice(&done.stdout)
-        .with_context(|| format!("pgctl wal holes: {}", String::from_utf8_lossy(&done.stderr)))
+    serde_json::from_slice(&output.stdout)
+        .with_context(|| format!("pgctl wal holes: {}", String::from_utf8_lossy(&output.stderr)))
 }
 
 /// Switches the primary's WAL segment, and waits until the archive contains it and has no gaps.
-pub async fn archived_up_to_now(cluster: &Cluster, primary: &str) -> Result<()> {
+pub async fn wait_until_archived(cluster: &Cluster, primary: &str) -> Result<()> {
     let address = cluster.node(primary).pg_address()?;
     let segment = sql::value(address, "SELECT pg_walfile_name(pg_switch_wal())").await?;
-    wait_until(&format!("{segment} is archived"), RECOVERY, || async {
-        let found = holes(cluster).await?;
+    wait_until(&format!("{segment} is archived"), RECOVERY_TIMEOUT, || async {
+        let found = wal_gaps(cluster).await?;
         let timelines = found["timelines"].as_array().context("a list")?;
         let last = timelines
             .last()
             .and_then(|it| it["last"].as_str())
             .unwrap_or_default()
             .to_owned();
-        let none = found["holes"].as_array().is_some_and(Vec::is_empty);
-        ensure!(none && last >= segment, "{found}");
+        let no_gaps = found["holes"].as_array().is_some_and(Vec::is_empty);
+        ensure!(no_gaps && last >= segment, "{found}");
         Ok(())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_table_comes_back_from_the_repository_alone() -> Result<()> {
+async fn restores_dropped_table_from_repository_alone() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     let mut cluster = Cluster::builder(&lab, "rescue").repository(&repository).build()?;
-    let (primary, address) = with_goods(&mut cluster).await?;
+    let (primary, address) = start_with_goods(&mut cluster).await?;
     let backup: Value = serde_json::from_str(&cluster.pgctl_ok(&["backup", "create", "-o", "json"]).await?)?;
     ensure!(
         backup["succeeded"] == true && backup["node"] != primary.as_str(),
@@ -246,13 +246,13 @@ async fn a_dropped_table_comes_back_from_the_repository_alone() -> Result<()> {
     sql::query(address, "SELECT pg_sleep(0.1)").await?;
     sql::query(address, "DROP TABLE goods").await?;
     sql::query(address, "CREATE TABLE later AS SELECT 1 AS one").await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
     // Power off every agent and server.
     let names: Vec<String> = cluster.names();
     for name in names {
         cluster.node_mut(&name).power_off()?;
     }
-    let rescue = Rescue::new(&lab, &cluster, "bare").await?;
+    let restore_host = RestoreHost::new(&lab, &cluster, "bare").await?;
     // With a time target, recovery may stop inside the transaction that drops the table, after it took its lock.
     // Promotion releases that lock.
     let targets: [&[&str]; 4] = [
@@ -262,78 +262,78 @@ async fn a_dropped_table_comes_back_from_the_repository_alone() -> Result<()> {
         &["--to-xid", &xid],
     ];
     for target in targets {
-        rescue.restore(target).with_context(|| format!("{target:?}"))?;
-        rescue.start().await?;
+        restore_host.restore(target).with_context(|| format!("{target:?}"))?;
+        restore_host.start().await?;
         let promotes = !target.contains(&"pause");
         let reached = wait_until("recovery has reached its target", DEADLINE, || async {
-            let asked = if promotes {
+            let sql_text = if promotes {
                 "SELECT NOT pg_is_in_recovery()"
             } else {
                 "SELECT pg_get_wal_replay_pause_state() = 'paused'"
             };
-            ensure!(sql::value(rescue.address, asked).await? == "t", "not yet");
+            ensure!(sql::value(restore_host.address, sql_text).await? == "t", "not yet");
             Ok(())
         })
         .await;
-        reached.with_context(|| rescue.said())?;
-        let found = sql::value(rescue.address, "SELECT count(*) || ' ' || sum(id) FROM goods").await?;
+        reached.with_context(|| restore_host.log_tail())?;
+        let found = sql::value(restore_host.address, "SELECT count(*) || ' ' || sum(id) FROM goods").await?;
         ensure!(found == "2000 2001000", "{target:?}: {found}");
-        let mode = sql::value(rescue.address, "SHOW archive_mode").await?;
+        let mode = sql::value(restore_host.address, "SHOW archive_mode").await?;
         ensure!(mode == "off", "a restored server archives: {mode}");
-        rescue.stop()?;
+        restore_host.stop()?;
     }
     // If a required segment is damaged, the server must stop instead of treating it as the end of the WAL.
     let path = newest_segment(&repository)?;
-    let whole = fs::read(&path)?;
-    let mut damaged = whole.clone();
+    let intact = fs::read(&path)?;
+    let mut damaged = intact.clone();
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
     fs::write(&path, damaged)?;
-    rescue.restore(&[])?;
+    restore_host.restore(&[])?;
     // The server may already have stopped when `pg_ctl` checks.
-    let _ = rescue.start_only();
+    let _ = restore_host.start_without_waiting();
     wait_until("the server has stopped", DEADLINE, || async {
-        let said = rescue.said();
-        ensure!(said.contains("Recovery cannot continue"), "{said}");
-        ensure!(rescue.host.postmaster_pid(&rescue.into).is_none(), "it runs");
+        let log = restore_host.log_tail();
+        ensure!(log.contains("Recovery cannot continue"), "{log}");
+        ensure!(restore_host.host.postmaster_pid(&restore_host.into).is_none(), "it runs");
         Ok(())
     })
     .await?;
     ensure!(
-        fs::exists(rescue.into.join("recovery.signal"))?,
+        fs::exists(restore_host.into.join("recovery.signal"))?,
         "it was promoted without its last WAL: {}",
-        rescue.said()
+        restore_host.log_tail()
     );
-    fs::write(&path, whole)?;
-    rescue.start().await?;
+    fs::write(&path, intact)?;
+    restore_host.start().await?;
     let promoted = wait_until("all that was archived is replayed", DEADLINE, || async {
-        let writable = sql::value(rescue.address, "SELECT NOT pg_is_in_recovery()").await?;
+        let writable = sql::value(restore_host.address, "SELECT NOT pg_is_in_recovery()").await?;
         ensure!(writable == "t", "still in recovery");
         Ok(())
     })
     .await;
-    promoted.with_context(|| rescue.said())?;
+    promoted.with_context(|| restore_host.log_tail())?;
     ensure!(
-        sql::value(rescue.address, "SELECT one FROM later").await? == "1",
+        sql::value(restore_host.address, "SELECT one FROM later").await? == "1",
         "the newest rows are there"
     );
-    rescue.stop()?;
+    restore_host.stop()?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_lost_primary_had_not_archived_is_archived_by_a_standby() -> Result<()> {
+async fn standby_archives_wal_of_lost_primary() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     let cluster = Cluster::builder(&lab, "hole")
         .timing("lan-fast")
         .repository(&repository)
         .build()?;
-    let mut scene = Scene::of(cluster).await?;
-    let first = scene.first.clone();
-    scene.cluster.pgctl_ok(&["backup", "create"]).await?;
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    let first = fixture.first_primary.clone();
+    fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
     // Removing the socket stops the primary from archiving.
-    let postgres = scene
+    let postgres = fixture
         .cluster
         .node(&first)
         .config
@@ -346,21 +346,21 @@ async fn what_a_lost_primary_had_not_archived_is_archived_by_a_standby() -> Resu
             .join(format!(".pgctl-wal.{}", postgres.listen.port())),
     )?;
     for _ in 0..4 {
-        scene.writer.wait_for_acks(20, DEADLINE).await?;
+        fixture.writer.wait_for_acks(20, DEADLINE).await?;
         sql::query(postgres.listen, "SELECT pg_switch_wal()").await?;
     }
-    let off: Mono = scene.cluster.node_mut(&first).power_off()?;
-    let second = scene.writable_after(off).await?;
+    let off: Mono = fixture.cluster.node_mut(&first).power_off()?;
+    let second = fixture.writable_after(off).await?;
     ensure!(second != first, "a node without power cannot be the primary");
-    scene.writer.wait_for_acks(50, DEADLINE).await?;
-    scene.cluster.node_mut(&first).start().await?;
-    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    let history = written(scene.writer).await?;
-    check(&scene.cluster, &primary, &history).await?;
-    archived_up_to_now(&scene.cluster, &primary).await?;
+    fixture.writer.wait_for_acks(50, DEADLINE).await?;
+    fixture.cluster.node_mut(&first).start().await?;
+    let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let history = stop_writer(fixture.writer).await?;
+    check_history(&fixture.cluster, &primary, &history).await?;
+    wait_until_archived(&fixture.cluster, &primary).await?;
 
-    let rescue = Rescue::new(&lab, &scene.cluster, "bare").await?;
-    rescue
-        .restores_all_of(scene.cluster.node(&primary).pg_address()?)
+    let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
+    restore_host
+        .verify_full_restore(fixture.cluster.node(&primary).pg_address()?)
         .await
 }

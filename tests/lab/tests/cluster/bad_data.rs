@@ -1,8 +1,8 @@
 //! Tests startup with an unusable data directory or an occupied port. The agent must report the cause and the fix,
 //! change nothing, and recover once the problem is fixed.
 
-use crate::orders::wait_explained;
-use crate::scene::RECOVERY;
+use crate::cli_helpers::wait_for_explanation;
+use crate::fixture::RECOVERY_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, OsUser, binaries, wait_until};
 use std::fs::{self, Permissions};
@@ -10,8 +10,8 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
-/// Starts the agent, and checks that it exits with an error and logs each of `words`.
-async fn gives_up(cluster: &mut Cluster, words: &[&str]) -> Result<()> {
+/// Starts the agent, and checks that it exits with an error and logs each of `expected`.
+async fn expect_startup_failure(cluster: &mut Cluster, expected: &[&str]) -> Result<()> {
     cluster.node_mut("n1").start().await?;
     let status = cluster
         .node_mut("n1")
@@ -19,18 +19,18 @@ async fn gives_up(cluster: &mut Cluster, words: &[&str]) -> Result<()> {
         .context("it was started")?
         .wait()
         .await?;
-    let said = cluster.node("n1").log_tail(10);
-    ensure!(!status.success(), "the agent exited successfully: {said}");
-    ensure!(!said.contains("panicked"), "{said}");
+    let log = cluster.node("n1").log_tail(10);
+    ensure!(!status.success(), "the agent exited successfully: {log}");
+    ensure!(!log.contains("panicked"), "{log}");
     ensure!(
-        words.iter().all(|word| said.contains(word)),
-        "{words:?} is not in:\n{said}"
+        expected.iter().all(|text| log.contains(text)),
+        "{expected:?} is not in:\n{log}"
     );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_port_that_is_taken_is_named_and_taken_up_when_it_is_free() -> Result<()> {
+async fn reports_occupied_port_and_binds_when_free() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "ports").data_nodes(1).build()?;
     let (peer, http) = (
@@ -39,28 +39,28 @@ async fn a_port_that_is_taken_is_named_and_taken_up_when_it_is_free() -> Result<
     );
     let postgres = cluster.node("n1").pg_address()?;
     let taken = TcpListener::bind(peer)?;
-    gives_up(&mut cluster, &["peer.listen", &peer.to_string()]).await?;
+    expect_startup_failure(&mut cluster, &["peer.listen", &peer.to_string()]).await?;
     drop(taken);
     let taken = TcpListener::bind(http)?;
-    gives_up(&mut cluster, &["http.listen", &http.to_string()]).await?;
+    expect_startup_failure(&mut cluster, &["http.listen", &http.to_string()]).await?;
     drop(taken);
     let taken = UdpSocket::bind(peer)?;
-    gives_up(&mut cluster, &["UDP", "peer.listen", &peer.to_string()]).await?;
+    expect_startup_failure(&mut cluster, &["UDP", "peer.listen", &peer.to_string()]).await?;
     drop(taken);
     let taken = TcpListener::bind(postgres)?;
     cluster.node_mut("n1").start().await?;
-    let words = [&postgres.port().to_string(), "in use"];
-    wait_until("the server's port is named", RECOVERY, || async {
-        let shown = cluster.pgctl_ok(&["list", "-o", "json"]).await?;
+    let expected = [&postgres.port().to_string(), "in use"];
+    wait_until("the server's port is named", RECOVERY_TIMEOUT, || async {
+        let output = cluster.pgctl_ok(&["list", "-o", "json"]).await?;
         ensure!(
-            words.iter().all(|word| shown.to_lowercase().contains(word)),
-            "{shown}"
+            expected.iter().all(|text| output.to_lowercase().contains(text)),
+            "{output}"
         );
         Ok(())
     })
     .await?;
     drop(taken);
-    cluster.wait_for_primary(RECOVERY).await?;
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     Ok(())
 }
 
@@ -70,7 +70,7 @@ fn set_mode(path: &Path, mode: u32) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_data_directory_that_is_not_fit_is_left_alone_until_it_is() -> Result<()> {
+async fn unusable_data_directory_is_reported_and_untouched() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "unfit")
         .data_nodes(1)
@@ -85,11 +85,11 @@ async fn a_data_directory_that_is_not_fit_is_left_alone_until_it_is() -> Result<
     set_mode(&data, 0o700)?;
     cluster.node_mut("n1").start().await?;
     let unusable = "data-directory-usable";
-    wait_explained(
+    wait_for_explanation(
         &cluster,
         "n1",
         &[unusable, "not a PostgreSQL data directory", "move its content"],
-        RECOVERY,
+        RECOVERY_TIMEOUT,
     )
     .await?;
     ensure!(
@@ -101,22 +101,22 @@ async fn a_data_directory_that_is_not_fit_is_left_alone_until_it_is() -> Result<
         "a file was added to the unrelated directory"
     );
     fs::remove_file(data.join("thesis.tex"))?;
-    cluster.wait_for_primary(RECOVERY).await?;
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
 
     cluster.node_mut("n1").power_off()?;
     set_mode(&data, 0o777)?;
     cluster.node_mut("n1").start().await?;
-    wait_explained(&cluster, "n1", &[unusable, "chmod 0700"], RECOVERY).await?;
+    wait_for_explanation(&cluster, "n1", &[unusable, "chmod 0700"], RECOVERY_TIMEOUT).await?;
     set_mode(&data, 0o700)?;
-    cluster.wait_for_primary(RECOVERY).await?;
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
 
     if OsUser::current()?.uid.is_root() {
         cluster.node_mut("n1").power_off()?;
         chown(&data, Some(0), Some(0))?;
         cluster.node_mut("n1").start().await?;
-        wait_explained(&cluster, "n1", &[unusable, "chown -R"], RECOVERY).await?;
+        wait_for_explanation(&cluster, "n1", &[unusable, "chown -R"], RECOVERY_TIMEOUT).await?;
         chown(&data, Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?;
-        cluster.wait_for_primary(RECOVERY).await?;
+        cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     } else {
         lab::skip("root", "only root can change the owner of a file");
     }
@@ -124,36 +124,36 @@ async fn a_data_directory_that_is_not_fit_is_left_alone_until_it_is() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_of_another_server_version_are_left_alone() -> Result<()> {
+async fn data_of_another_major_version_is_untouched() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "version")
         .data_nodes(1)
         .timing("default")
         .build()?;
     cluster.start().await?;
-    cluster.wait_for_primary(RECOVERY).await?;
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     cluster.node_mut("n1").power_off()?;
     let version = cluster.node("n1").data_dir()?.join("PG_VERSION");
-    let right = fs::read_to_string(&version)?;
+    let original = fs::read_to_string(&version)?;
     // The agent checks only `PG_VERSION`. A real version mismatch is tested below if two versions are installed.
     fs::write(&version, "13\n")?;
-    gives_up(&mut cluster, &["PostgreSQL 13", "bin_dir"]).await?;
-    fs::write(&version, &right)?;
+    expect_startup_failure(&mut cluster, &["PostgreSQL 13", "bin_dir"]).await?;
+    fs::write(&version, &original)?;
     let other = binaries::postgres_bin_dirs()?.into_iter().next();
-    let ours = binaries::newest_postgres()?;
-    if let Some(other) = other.filter(|other| *other != ours) {
+    let newest = binaries::newest_postgres()?;
+    if let Some(other) = other.filter(|other| *other != newest) {
         let set = |cluster: &mut Cluster, bin_dir: &Path| {
             if let Some(postgres) = &mut cluster.node_mut("n1").config.postgres {
                 postgres.bin_dir = bin_dir.to_owned();
             }
         };
         set(&mut cluster, &other);
-        gives_up(&mut cluster, &[right.trim(), "bin_dir"]).await?;
-        set(&mut cluster, &ours);
+        expect_startup_failure(&mut cluster, &[original.trim(), "bin_dir"]).await?;
+        set(&mut cluster, &newest);
     } else {
         lab::skip("two-postgresql-versions", "only one version was found");
     }
     cluster.node_mut("n1").start().await?;
-    cluster.wait_for_primary(RECOVERY).await?;
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     Ok(())
 }

@@ -1,9 +1,9 @@
 //! Tests that backups and restores transfer only the blocks that the destination lacks, even on the oldest installed
 //! PostgreSQL.
 
-use crate::archive::{Rescue, archived_up_to_now, incarnations, place};
-use crate::increments::verified_but_for_settings;
-use crate::scene::{RECOVERY, in_sync, until_value};
+use crate::archive::{RestoreHost, wait_until_archived, incarnations, create_repository_dir};
+use crate::incremental::unexpected_verify_errors;
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, sql, wait_until};
 use serde_json::Value;
@@ -28,12 +28,12 @@ fn number(value: &Value, name: &str) -> Result<u64> {
 }
 
 /// Returns the backups in `repository` that have at least `count` block indexes.
-fn with_indexes(repository: &Path, count: usize) -> Result<Vec<String>> {
-    let line = incarnations(repository)?.pop().context("an incarnation")?;
-    let backups = fs::read_dir(line.join("backups"))?.flatten();
-    let begun = backups
+fn backups_with_indexes(repository: &Path, count: usize) -> Result<Vec<String>> {
+    let incarnation = incarnations(repository)?.pop().context("an incarnation")?;
+    let backups = fs::read_dir(incarnation.join("backups"))?.flatten();
+    let indexed = backups
         .filter(|backup| fs::read_dir(backup.path().join("index")).is_ok_and(|it| it.count() >= count));
-    Ok(begun
+    Ok(indexed
         .map(|backup| backup.file_name().display().to_string())
         .collect())
 }
@@ -41,14 +41,14 @@ fn with_indexes(repository: &Path, count: usize) -> Result<Vec<String>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     let lab = Lab::with_hosts()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     let oldest = binaries::postgres_bin_dirs()?.remove(0);
     let mut cluster = Cluster::builder(&lab, "blocks")
         .postgres(&oldest)
         .timing("wan")
         .repository(&repository)
         .build()?;
-    let (first, address) = in_sync(&mut cluster).await?;
+    let (first, address) = start_in_sync(&mut cluster).await?;
     sql::query(address, TABLE).await?;
     for _ in 0..10 {
         sql::query(address, LOAD).await?;
@@ -59,12 +59,12 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
 
     // The machine loses power during a backup. The next backup resumes that one.
     let slow = ["backup", "create", "--node", &first, "--max-rate-mb", "10"];
-    let begun = wait_until("two parts are stored", RECOVERY, || async {
-        with_indexes(&repository, 2)?.pop().context("none yet")
+    let indexed = wait_until("two parts are stored", RECOVERY_TIMEOUT, || async {
+        backups_with_indexes(&repository, 2)?.pop().context("none yet")
     });
     let interrupted = tokio::select! {
-        ended = cluster.pgctl(&slow) => anyhow::bail!("the backup ended early: {ended:?}"),
-        id = begun => id?,
+        result = cluster.pgctl(&slow) => anyhow::bail!("the backup ended early: {result:?}"),
+        id = indexed => id?,
     };
     let other = cluster
         .names()
@@ -73,13 +73,13 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
         .context("a standby")?;
     cluster.node_mut(&first).power_off()?;
     cluster.node_mut(&first).start().await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let full = back_up(&cluster, &["--node", &first]).await?;
     ensure!(full["id"] == interrupted && full["parent"] == "", "{full}");
 
     // One percent of the pages change after a change of primary, and another node takes the backup.
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let address = cluster.node(&primary).pg_address()?;
     let update = "UPDATE goods SET id = -id WHERE ctid = ANY (ARRAY(SELECT format('(%s,1)', g)::tid \
                   FROM generate_series(0, pg_relation_size('goods') / 8192, 100) g))";
@@ -101,45 +101,45 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
             "CREATE TABLE IF NOT EXISTS later (id int); INSERT INTO later VALUES (1)",
         )
         .await?;
-        archived_up_to_now(&cluster, &primary).await?;
+        wait_until_archived(&cluster, &primary).await?;
     }
     cluster
-        .pgctl_ok(&["backup", "verify", "--config", &cluster.config_of("n1")])
+        .pgctl_ok(&["backup", "verify", "--config", &cluster.config_path("n1")])
         .await?;
 
-    let rescue = Rescue::new(&lab, &cluster, "rescue").await?;
-    rescue.restore(&["--backup", &interrupted])?;
-    let delta: Value = serde_json::from_str(&rescue.restore(&["--delta", "-o", "json"])?)?;
+    let restore_host = RestoreHost::new(&lab, &cluster, "rescue").await?;
+    restore_host.restore(&["--backup", &interrupted])?;
+    let delta: Value = serde_json::from_str(&restore_host.restore(&["--delta", "-o", "json"])?)?;
     ensure!(
         100 * number(&delta, "kept")? >= 97 * number(&delta, "bytes")?,
         "{delta}"
     );
     for name in ["recovery.signal", "pgctl.recovery.json"] {
-        fs::remove_file(rescue.into.join(name))?;
+        fs::remove_file(restore_host.into.join(name))?;
     }
-    let judged = verified_but_for_settings(&rescue)?;
-    ensure!(judged.is_empty(), "{judged}");
-    rescue.restore(&["--delta"])?;
-    rescue.start().await?;
-    until_value(rescue.address, "SELECT pg_is_in_recovery()", "f").await?;
+    let problems = unexpected_verify_errors(&restore_host)?;
+    ensure!(problems.is_empty(), "{problems}");
+    restore_host.restore(&["--delta"])?;
+    restore_host.start().await?;
+    wait_for_value(restore_host.address, "SELECT pg_is_in_recovery()", "f").await?;
     ensure!(
-        sql::value(rescue.address, CONTENT).await? == content,
+        sql::value(restore_host.address, CONTENT).await? == content,
         "{}",
-        rescue.said()
+        restore_host.log_tail()
     );
-    ensure!(sql::value(rescue.address, "SELECT count(*) FROM later").await? == "3");
-    rescue.stop()?;
+    ensure!(sql::value(restore_host.address, "SELECT count(*) FROM later").await? == "3");
+    restore_host.stop()?;
 
     // A reinitialized standby reuses the blocks of its old data directory.
     if primary == first {
         cluster.pgctl_ok(&["switchover", "--yes"]).await?;
-        cluster.wait_all_in_sync(RECOVERY).await?;
+        cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
     cluster.pgctl_ok(&["reinit", &first, "--yes"]).await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let log = fs::read_to_string(cluster.node(&first).host().dir().join("agent.log"))?;
-    let reused = log.lines().rev().find_map(|line| {
-        line.split_once("reused=")?
+    let reused = log.lines().rev().find_map(|incarnation| {
+        incarnation.split_once("reused=")?
             .1
             .split(' ')
             .next()?
@@ -147,5 +147,5 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
             .ok()
     });
     ensure!(reused > Some(100_000_000), "{reused:?}");
-    until_value(cluster.node(&first).pg_address()?, CONTENT, &content).await
+    wait_for_value(cluster.node(&first).pg_address()?, CONTENT, &content).await
 }

@@ -1,7 +1,7 @@
 //! Tests a cluster whose only repository is a bucket on a third-party S3 server (moto).
 
-use crate::archive::{Rescue, archived_up_to_now};
-use crate::scene::{RECOVERY, Scene, check, written};
+use crate::archive::{RestoreHost, wait_until_archived};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
 use anyhow::{Result, ensure};
 use lab::children::{self, Lifetime};
 use lab::{Cluster, DEADLINE, Lab, wait_until};
@@ -30,8 +30,8 @@ impl Moto {
             lab::skip("PGCTL_TEST_MOTO", "the variable is not set");
             return Ok(None);
         };
-        let address = SocketAddr::from((lab.our_address(), lab::free_port()?));
-        let mut command = children::command(&program, Lifetime::WithUs);
+        let address = SocketAddr::from((lab.client_address(), lab::free_port()?));
+        let mut command = children::command(&program, Lifetime::DiesWithParent);
         let (host, port) = (address.ip().to_string(), address.port().to_string());
         command.args(["-H", &host, "-p", &port]);
         command.stdout(Stdio::null()).stderr(Stdio::null());
@@ -39,15 +39,15 @@ impl Moto {
             child: children::spawn(command)?,
             address,
         };
-        wait_until("moto makes a bucket", RECOVERY, || async {
-            let mut asks = TcpStream::connect(address)?;
+        wait_until("moto makes a bucket", RECOVERY_TIMEOUT, || async {
+            let mut stream = TcpStream::connect(address)?;
             write!(
-                asks,
+                stream,
                 "PUT /pgctl HTTP/1.1\r\nHost: {address}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
             )?;
-            let mut answer = String::new();
-            asks.read_to_string(&mut answer)?;
-            ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
+            ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
             Ok(())
         })
         .await?;
@@ -56,7 +56,7 @@ impl Moto {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_failover_everything_comes_back_from_a_bucket() -> Result<()> {
+async fn restores_from_bucket_after_failover() -> Result<()> {
     let lab = Lab::new()?;
     let Some(moto) = Moto::start(&lab).await? else {
         return Ok(());
@@ -65,20 +65,20 @@ async fn after_a_failover_everything_comes_back_from_a_bucket() -> Result<()> {
         .timing("default")
         .bucket("far", &format!("http://{}", moto.address))
         .build()?;
-    let mut scene = Scene::of(cluster).await?;
-    scene.cluster.pgctl_ok(&["backup", "create"]).await?;
-    scene.writer.wait_for_acks(50, DEADLINE).await?;
-    let first = scene.first.clone();
-    let off = scene.cluster.node_mut(&first).power_off()?;
-    scene.writable_after(off).await?;
-    scene.writer.wait_for_acks(50, DEADLINE).await?;
-    scene.cluster.node_mut(&first).start().await?;
-    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    let history = written(scene.writer).await?;
-    check(&scene.cluster, &primary, &history).await?;
-    archived_up_to_now(&scene.cluster, &primary).await?;
-    let rescue = Rescue::new(&lab, &scene.cluster, "bare").await?;
-    rescue
-        .restores_all_of(scene.cluster.node(&primary).pg_address()?)
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
+    fixture.writer.wait_for_acks(50, DEADLINE).await?;
+    let first = fixture.first_primary.clone();
+    let off = fixture.cluster.node_mut(&first).power_off()?;
+    fixture.writable_after(off).await?;
+    fixture.writer.wait_for_acks(50, DEADLINE).await?;
+    fixture.cluster.node_mut(&first).start().await?;
+    let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let history = stop_writer(fixture.writer).await?;
+    check_history(&fixture.cluster, &primary, &history).await?;
+    wait_until_archived(&fixture.cluster, &primary).await?;
+    let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
+    restore_host
+        .verify_full_restore(fixture.cluster.node(&primary).pg_address()?)
         .await
 }

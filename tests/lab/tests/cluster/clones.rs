@@ -1,6 +1,6 @@
 //! A node's disks are copied to another machine: by mistake while the node runs, or to move the node.
 
-use crate::scene::{RECOVERY, Scene};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, Mono, Node, wait_until};
 use std::path::Path;
@@ -10,36 +10,36 @@ const REFUSED: i32 = 77;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clone_of_the_primary_is_refused_and_reported() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "clone", |cluster| cluster.sync_mode("quorum")).await?;
-    let mut clone = clone_of(&scene.cluster, &scene.first).await?;
+    let mut scene = Fixture::start(&lab, "clone", |cluster| cluster.sync_mode("quorum")).await?;
+    let mut clone = clone_of(&scene.cluster, &scene.first_primary).await?;
     expect_refusal(&mut clone).await?;
     let events = scene.cluster.pgctl_ok(&["events"]).await?;
     ensure!(events.contains("clone-refused"), "{events}");
-    ensure!(scene.cluster.primary().await? == scene.first);
+    ensure!(scene.cluster.primary().await? == scene.first_primary);
 
     // The clone must not take over while its original is down.
     scene.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
-    scene.cluster.node_mut(&scene.first).power_off()?;
+    scene.cluster.node_mut(&scene.first_primary).power_off()?;
     expect_refusal(&mut clone).await?;
-    scene.cluster.node_mut(&scene.first).start().await?;
-    scene.end().await.map(drop)
+    scene.cluster.node_mut(&scene.first_primary).start().await?;
+    scene.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moved_node_rejoins_and_its_old_machine_is_refused() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "moved", |cluster| cluster.sync_mode("quorum")).await?;
-    let name = scene.others[0].clone();
+    let mut scene = Fixture::start(&lab, "moved", |cluster| cluster.sync_mode("quorum")).await?;
+    let name = scene.standbys[0].clone();
     scene.cluster.node_mut(&name).power_off()?;
     let mut moved = clone_of(&scene.cluster, &name).await?;
-    let mut old = scene.cluster.take_out(&name);
+    let mut old = scene.cluster.remove_node(&name);
     moved.start().await?;
-    scene.cluster.take_in(moved);
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    scene.cluster.add_node(moved);
+    scene.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
     expect_refusal(&mut old).await?;
     scene.writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
-    scene.end().await.map(drop)
+    scene.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,7 +78,7 @@ async fn a_single_node_serves_its_copied_data_after_confirmation() -> Result<()>
 
 /// Prepares a machine with another address, and with the name and a copy of the state directory of `original`.
 async fn clone_of(cluster: &Cluster, original: &str) -> Result<Node> {
-    let mut clone = cluster.spare("n9")?;
+    let mut clone = cluster.new_spare_node("n9")?;
     original.clone_into(&mut clone.config.node.name);
     let from = &cluster.node(original).config.node.state_dir;
     copy(from, &clone.config.node.state_dir).await?;
@@ -97,7 +97,7 @@ async fn copy(from: &Path, to: &Path) -> Result<()> {
 
 async fn expect_refusal(node: &mut Node) -> Result<()> {
     node.start().await?;
-    wait_until("the agent has exited", RECOVERY, || async {
+    wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
         ensure!(node.agent_pid().is_none(), "{}", node.log_tail(10));
         Ok(())
     })

@@ -1,8 +1,8 @@
 //! Tests poolers, password rotation, pauses and standby clusters in combination with a change of primary.
 
-use crate::orders::{member, wait_explained};
-use crate::plain::Plain;
-use crate::scene::{RECOVERY, until_value, with_goods};
+use crate::cli_helpers::{member, wait_for_explanation};
+use crate::plain::PlainServer;
+use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Backend, Cluster, Haproxy, Lab, Node, Pgbouncer, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -30,7 +30,7 @@ async fn paused_databases(console: &Client) -> Result<Vec<String>> {
 }
 
 async fn until_paused(console: &Client, expected: &[&str]) -> Result<()> {
-    wait_until("the expected databases are paused", RECOVERY, || async {
+    wait_until("the expected databases are paused", RECOVERY_TIMEOUT, || async {
         let paused = paused_databases(console).await?;
         ensure!(paused == expected, "{paused:?}");
         Ok(())
@@ -51,7 +51,7 @@ async fn stall_standbys(primary: &Node, pattern: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> Result<()> {
+async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "pools").timing("default").build()?;
     let (port, closed) = (lab::free_port()?, lab::free_port()?);
@@ -59,7 +59,7 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
     for name in cluster.names() {
         cluster.node_mut(&name).config.poolers = format!("pgbouncer = {consoles:?}").parse()?;
     }
-    with_goods(&mut cluster).await?;
+    start_with_goods(&mut cluster).await?;
     let backends = cluster.data_nodes().map(|node| {
         Ok(Backend {
             name: node.name().to_owned(),
@@ -68,7 +68,7 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
         })
     });
     let proxy = Haproxy::start(&lab, &backends.collect::<Result<Vec<_>>>()?).await?;
-    let other = Plain::new(&lab, "other").await?;
+    let other = PlainServer::new(&lab, "other").await?;
     let entry = |name: &str, to: SocketAddr| {
         format!(
             "{name} = host={} port={} dbname=postgres user=postgres\n",
@@ -90,10 +90,10 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
     cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
     client.batch_execute(INSERT).await?;
     until_paused(&console, &["held"]).await?;
-    wait_explained(&cluster, "n1", &["poolers-respond"], RECOVERY).await?;
+    wait_for_explanation(&cluster, "n1", &["poolers-respond"], RECOVERY_TIMEOUT).await?;
     wait_until(
         "status and the metrics show the pooler that is down",
-        RECOVERY,
+        RECOVERY_TIMEOUT,
         || async {
             let n1 = member(&cluster, "n1").await?.context("a member")?;
             ensure!(n1["ailments"].to_string().contains(&closed.to_string()), "{n1}");
@@ -107,7 +107,7 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
     .await?;
 
     // An open transaction keeps the pause from completing.
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     client.batch_execute("BEGIN").await?;
     let switchover = ["switchover", "--to", "n3", "--yes"];
     let cancel = async {
@@ -124,11 +124,11 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
     }
     cluster.node_mut("n2").power_off()?;
     until_paused(&console, &["held"]).await?;
-    until_value(pooler.address, COUNT, "1001").await?;
+    wait_for_value(pooler.address, COUNT, "1001").await?;
     foreign.batch_execute("COMMIT").await?;
 
     // The dead primary's record must not undo an operator's pause, whether an agent restarts or switches over.
-    let primary = cluster.wait_for_primary(RECOVERY).await?;
+    let primary = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let standby = if primary == "n1" { "n3" } else { "n1" };
     // PgBouncer does not list a wildcard database without clients.
     let _idle = connect(pooler.address, "postgres", "postgres").await?;
@@ -136,7 +136,7 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
     cluster.node_mut(standby).power_off()?;
     cluster.node_mut(standby).start().await?;
     let switchover = ["switchover", "--to", standby, "--yes"];
-    wait_until("the restarted standby takes over", RECOVERY, || {
+    wait_until("the restarted standby takes over", RECOVERY_TIMEOUT, || {
         cluster.pgctl_ok(&switchover)
     })
     .await?;
@@ -148,11 +148,11 @@ async fn only_this_clusters_pools_are_paused_and_every_ending_resumes_them() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strict_mode_commits_through_a_pause_and_a_failover_during_a_password_rotation() -> Result<()> {
+async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> Result<()> {
     let lab = Lab::new()?;
     let builder = Cluster::builder(&lab, "strict").timing("default");
     let mut cluster = builder.parameter("wal_level", "logical").build()?;
-    let (_, primary) = with_goods(&mut cluster).await?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["config", "set", "sync_mode=strict"]).await?;
     cluster.pgctl_ok(&["pause", "--reason", "maintenance"]).await?;
     let reader = connect(cluster.node("n2").pg_address()?, "postgres", "postgres").await?;
@@ -161,11 +161,11 @@ async fn strict_mode_commits_through_a_pause_and_a_failover_during_a_password_ro
         "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
     )
     .await?;
-    wait_explained(
+    wait_for_explanation(
         &cluster,
         "n2",
         &["automation-is-on", "logical-slots-are-kept"],
-        RECOVERY,
+        RECOVERY_TIMEOUT,
     )
     .await?;
     reader.batch_execute(COUNT).await?;
@@ -174,18 +174,18 @@ async fn strict_mode_commits_through_a_pause_and_a_failover_during_a_password_ro
     cluster
         .pgctl_ok(&["switchover", "--to", "n3", "--yes", "--lose-slots"])
         .await?;
-    assert_eq!(cluster.wait_all_in_sync(RECOVERY).await?, "n3");
+    assert_eq!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?, "n3");
     cluster.pgctl_ok(&["resume"]).await?;
 
     stall_standbys(cluster.node("n3"), "^n").await?;
     cluster.pgctl_ok(&["access", "passwords"]).await?;
     cluster.node_mut("n3").power_off()?;
-    let primary = cluster.wait_for_primary(RECOVERY).await?;
+    let primary = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     cluster.node(&primary).sql(INSERT).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_cluster_that_cannot_rewind_follows_a_failover_and_can_be_reinitialized() -> Result<()> {
+async fn standby_cluster_without_rewind_follows_failover_and_reinitializes() -> Result<()> {
     let lab = Lab::new()?;
     let builder = Cluster::builder(&lab, "source").data_nodes(2).witnesses(1);
     let mut source = builder.timing("default").build()?;
@@ -201,7 +201,7 @@ async fn a_standby_cluster_that_cannot_rewind_follows_a_failover_and_can_be_rein
             .hba
             .push("host replication site all scram-sha-256".to_owned());
     }
-    let (_, first) = with_goods(&mut source).await?;
+    let (_, first) = start_with_goods(&mut source).await?;
     sql::query(first, "CREATE ROLE site REPLICATION LOGIN PASSWORD 'secret'").await?;
     let second = source.node("n2").pg_address()?;
     copy.node_mut("n1").config.cluster.follows = format!(
@@ -213,18 +213,18 @@ async fn a_standby_cluster_that_cannot_rewind_follows_a_failover_and_can_be_rein
     );
     copy.start().await?;
     let follower = copy.node("n1").pg_address()?;
-    until_value(follower, COUNT, "1000").await?;
+    wait_for_value(follower, COUNT, "1000").await?;
 
     // Only the standby cluster receives this commit.
     stall_standbys(source.node("n1"), "^n2").await?;
     sql::query(first, &format!("SET synchronous_commit = local; {INSERT}")).await?;
-    until_value(follower, COUNT, "1001").await?;
+    wait_for_value(follower, COUNT, "1001").await?;
     source.node_mut("n1").power_off()?;
-    source.wait_for_primary(RECOVERY).await?;
+    source.wait_for_primary(RECOVERY_TIMEOUT).await?;
     sql::query(second, "DELETE FROM goods WHERE id > 10").await?;
-    until_value(follower, COUNT, "10").await?;
+    wait_for_value(follower, COUNT, "10").await?;
 
     copy.pgctl_ok(&["reinit", "n1", "--yes"]).await?;
     sql::query(second, INSERT).await?;
-    until_value(follower, COUNT, "11").await
+    wait_for_value(follower, COUNT, "11").await
 }

@@ -1,7 +1,7 @@
 //! Tests that damaged WAL and pages are reported, repaired from another node if possible, and never restored silently.
 
-use crate::archive::{Rescue, archived_up_to_now, place};
-use crate::scene::{RECOVERY, until_value, with_goods};
+use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ async fn insert_and_damage(cluster: &Cluster, primary: SocketAddr, nodes: &[Stri
     sql::query(primary, "INSERT INTO goods SELECT generate_series(1, 999)").await?;
     let count = sql::value(primary, "SELECT count(*) FROM goods").await?;
     for server in cluster.pg_addresses() {
-        until_value(server, "SELECT count(*) FROM goods", &count).await?;
+        wait_for_value(server, "SELECT count(*) FROM goods", &count).await?;
     }
     for node in nodes {
         let path = cluster.node(node).data_dir()?.join("pg_wal").join(file);
@@ -37,7 +37,7 @@ async fn insert_and_damage(cluster: &Cluster, primary: SocketAddr, nodes: &[Stri
 }
 
 async fn until_event(cluster: &Cluster, kind: &str) -> Result<()> {
-    wait_until(kind, RECOVERY, || async {
+    wait_until(kind, RECOVERY_TIMEOUT, || async {
         let events = cluster.pgctl_ok(&["events"]).await?;
         ensure!(events.contains(kind), "{events}");
         Ok(())
@@ -46,39 +46,39 @@ async fn until_event(cluster: &Cluster, kind: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_intact_segment_wins_and_a_restore_never_opens_at_a_damaged_one() -> Result<()> {
+async fn prefers_intact_segment_and_stops_restore_at_damage() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     let mut cluster = Cluster::builder(&lab, "rot").repository(&repository).build()?;
-    let (primary, address) = with_goods(&mut cluster).await?;
+    let (primary, address) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
-    let verify = ["backup", "verify", "--config", &cluster.config_of(&primary)];
+    let verify = ["backup", "verify", "--config", &cluster.config_path(&primary)];
 
     insert_and_damage(&cluster, address, std::slice::from_ref(&primary)).await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
     until_event(&cluster, "wal-damaged").await?;
-    wait_until("the archive is intact", RECOVERY, || cluster.pgctl_ok(&verify)).await?;
-    let rescue = Rescue::new(&lab, &cluster, "whole").await?;
-    rescue.restore(&[])?;
-    rescue.start().await?;
-    until_value(
-        rescue.address,
+    wait_until("the archive is intact", RECOVERY_TIMEOUT, || cluster.pgctl_ok(&verify)).await?;
+    let restore_host = RestoreHost::new(&lab, &cluster, "whole").await?;
+    restore_host.restore(&[])?;
+    restore_host.start().await?;
+    wait_for_value(
+        restore_host.address,
         "SELECT count(*) FROM goods WHERE NOT pg_is_in_recovery()",
         "2000",
     )
     .await?;
 
     insert_and_damage(&cluster, address, &cluster.names()).await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
     let verified = cluster.pgctl(&verify).await?;
     ensure!(String::from_utf8(verified.stdout)?.contains("WAL is damaged at"));
     ensure!(verified.status.code() == Some(1));
-    let rescue = Rescue::new(&lab, &cluster, "short").await?;
-    rescue.restore(&[])?;
+    let restore_host = RestoreHost::new(&lab, &cluster, "short").await?;
+    restore_host.restore(&[])?;
     // Single-user mode recovers in the same way, and returns the server's messages.
-    let data = rescue.into.display().to_string();
-    let started = rescue.run(
-        &rescue.bin_dir.join("postgres"),
+    let data = restore_host.into.display().to_string();
+    let started = restore_host.run(
+        &restore_host.bin_dir.join("postgres"),
         &["--single", "-D", &data, "-c", "hot_standby=off", "postgres"],
     );
     let log = format!("{:#}", started.err().context("the server opened")?);
@@ -90,11 +90,11 @@ async fn an_intact_segment_wins_and_a_restore_never_opens_at_a_damaged_one() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_page_is_named_and_prevents_neither_a_backup_nor_a_new_standby() -> Result<()> {
+async fn damaged_page_is_reported_without_blocking_backup_or_reinit() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     let mut cluster = Cluster::builder(&lab, "page").repository(&repository).build()?;
-    let (primary, address) = with_goods(&mut cluster).await?;
+    let (primary, address) = start_with_goods(&mut cluster).await?;
     let file =
         "ALTER TABLE goods SET (autovacuum_enabled = off); CHECKPOINT; SELECT pg_relation_filepath('goods')";
     let file = sql::value(address, file).await?;
@@ -102,7 +102,7 @@ async fn a_damaged_page_is_named_and_prevents_neither_a_backup_nor_a_new_standby
     for node in cluster.data_nodes() {
         let replayed =
             format!("SELECT NOT pg_is_in_recovery() OR pg_last_wal_replay_lsn() >= '{checkpoint}'");
-        until_value(node.pg_address()?, &replayed, "t").await?;
+        wait_for_value(node.pg_address()?, &replayed, "t").await?;
         node.sql("CHECKPOINT").await?;
         overwrite(&node.data_dir()?.join(&file), 12_000)?;
     }
@@ -113,7 +113,7 @@ async fn a_damaged_page_is_named_and_prevents_neither_a_backup_nor_a_new_standby
         .find(|name| *name != primary)
         .context("a standby")?;
     cluster.pgctl_ok(&["reinit", &standby, "--yes"]).await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
     let created = cluster.pgctl(&["backup", "create"]).await?;
     let warnings = String::from_utf8(created.stderr)?;
@@ -123,7 +123,7 @@ async fn a_damaged_page_is_named_and_prevents_neither_a_backup_nor_a_new_standby
         "{warnings}"
     );
     until_event(&cluster, "data-damaged").await?;
-    let list = ["backup", "list", "--config", &cluster.config_of(&primary)];
+    let list = ["backup", "list", "--config", &cluster.config_path(&primary)];
     let list = cluster.pgctl_ok(&list).await?;
     ensure!(list.contains("damaged pages"), "{list}");
     Ok(())

@@ -1,6 +1,6 @@
 //! Tests the connection strings of `pgctl dsn --for` with the real drivers that `scripts/client-drivers` installs.
 
-use crate::scene::{RECOVERY, in_sync};
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, new_secret, wait_until};
 use nix::sys::signal::Signal;
@@ -28,10 +28,10 @@ async fn dsn(cluster: &Cluster, driver: &str, role: &str, ca_file: &Path) -> Res
 
 /// Connects with TLS and returns the server's role. Retries errors, because the strings have short timeouts.
 async fn connect(program: &Path, dsn: &str) -> Result<String> {
-    wait_until("the driver connects", RECOVERY, || async {
+    wait_until("the driver connects", RECOVERY_TIMEOUT, || async {
         let mut command = tokio::process::Command::new(program);
         command.args([dsn, QUERY]).kill_on_drop(true);
-        let output = tokio::time::timeout(RECOVERY, command.output()).await??;
+        let output = tokio::time::timeout(RECOVERY_TIMEOUT, command.output()).await??;
         ensure!(
             output.status.success(),
             "{}",
@@ -47,25 +47,25 @@ async fn connect(program: &Path, dsn: &str) -> Result<String> {
 async fn set_secrets(cluster: &Cluster, secrets: [&str; 2]) -> Result<()> {
     let file = cluster.secret.as_deref().context("a secret")?;
     fs::write(file, secrets.concat())?;
-    let expected = trust::authorities_of_servers(file)?;
+    let expected = trust::server_ca_pem(file)?;
     let query = "SELECT pg_read_file(replace(current_setting('ssl_cert_file'), 'server.crt', 'root.crt'))";
     for address in cluster.pg_addresses() {
-        crate::scene::until_value(address, query, &expected).await?;
+        crate::fixture::wait_for_value(address, query, &expected).await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn drivers_find_the_primary_after_a_secret_rotation_a_switchover_and_a_hang() -> Result<()> {
+async fn drivers_find_primary_after_rotation_switchover_and_hang() -> Result<()> {
     let Some(programs) = std::env::var_os("PGCTL_TEST_DRIVERS").map(PathBuf::from) else {
         lab::skip("PGCTL_TEST_DRIVERS", "the variable is not set");
         return Ok(());
     };
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "drivers").build()?;
-    let (first, _) = in_sync(&mut cluster).await?;
+    let (first, _) = start_in_sync(&mut cluster).await?;
     let ca_file = lab.dir().join("root.crt");
-    let other_ca = trust::authorities_of_servers(&new_secret(&lab, "other")?)?;
+    let other_ca = trust::server_ca_pem(&new_secret(&lab, "other")?)?;
     fs::write(&ca_file, &other_ca)?;
 
     let mut clients = Vec::new();
@@ -83,9 +83,9 @@ async fn drivers_find_the_primary_after_a_secret_rotation_a_switchover_and_a_han
     let new = fs::read_to_string(new_secret(&lab, "next")?)?;
     set_secrets(&cluster, [&old, &new]).await?;
     set_secrets(&cluster, [&new, &old]).await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
-    ensure!(cluster.wait_all_in_sync(RECOVERY).await? != first);
+    ensure!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? != first);
     for (program, dsn, _) in &clients {
         ensure!(connect(program, dsn).await? == "primary", "{dsn}");
     }
@@ -93,7 +93,7 @@ async fn drivers_find_the_primary_after_a_secret_rotation_a_switchover_and_a_han
     // Steps 3 and 4 of the rotation: update the CA file, then remove the old secret.
     dsn(&cluster, "python", "primary", &ca_file).await?;
     set_secrets(&cluster, [&new, ""]).await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     for (program, dsn, _) in &clients {
         ensure!(connect(program, dsn).await? == "primary", "{dsn}");
     }

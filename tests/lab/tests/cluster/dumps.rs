@@ -1,7 +1,7 @@
 //! Tests logical dumps that are taken from a standby and loaded into another database.
 
-use crate::archive::place;
-use crate::scene::{RECOVERY, in_sync};
+use crate::archive::create_repository_dir;
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, sql, wait_until};
 use serde_json::Value;
@@ -11,9 +11,9 @@ use std::fs;
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     let mut cluster = Cluster::builder(&lab, "dumps").repository(&repository).build()?;
-    let (_, address) = in_sync(&mut cluster).await?;
+    let (_, address) = start_in_sync(&mut cluster).await?;
     // The first name has characters that are special to a shell, a connection string and an object store.
     for text in [
         "CREATE DATABASE \"it's /x\"",
@@ -28,23 +28,23 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
     }
     // A dump contains only what its standby has replayed when it starts.
     for node in cluster.data_nodes() {
-        wait_until("the last table is replayed", RECOVERY, || async {
-            let there = sql::value(node.pg_address()?, "SELECT to_regclass('other') IS NOT NULL").await?;
-            ensure!(there == "t", "not on {} yet", node.name());
+        wait_until("the last table is replayed", RECOVERY_TIMEOUT, || async {
+            let exists = sql::value(node.pg_address()?, "SELECT to_regclass('other') IS NOT NULL").await?;
+            ensure!(exists == "t", "not on {} yet", node.name());
             Ok(())
         })
         .await?;
     }
     let taken: Value = serde_json::from_str(&cluster.pgctl_ok(&["dump", "create", "-o", "json"]).await?)?;
-    let of = |database: &str| -> Result<String> {
+    let dump_id = |database: &str| -> Result<String> {
         let all = taken.as_array().context("a list")?;
         let found = all.iter().find(|dump| dump["database"] == database);
         let id = found.and_then(|dump| dump["id"].as_str());
         id.map(str::to_owned)
             .with_context(|| format!("{database}: {taken}"))
     };
-    of("it's /x")?;
-    let config = cluster.config_of("n1");
+    dump_id("it's /x")?;
+    let config = cluster.config_path("n1");
     let listed: Value = serde_json::from_str(
         &cluster
             .pgctl_ok(&["dump", "list", "-o", "json", "--config", &config])
@@ -56,7 +56,7 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
         address.ip(),
         address.port()
     );
-    let goods = of("postgres")?;
+    let goods = dump_id("postgres")?;
     let postgres = cluster.node("n1").config.postgres.clone().context("a server")?;
     let bin_dir = postgres.bin_dir.display().to_string();
     cluster
@@ -75,7 +75,7 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
         ])
         .await?;
     let file = lab.dir().join("globals.sql");
-    let globals = of("")?;
+    let globals = dump_id("")?;
     let path = file.display().to_string();
     cluster
         .pgctl_ok(&["dump", "restore", &globals, "--file", &path, "--config", &config])
@@ -83,7 +83,7 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
     let text = fs::read_to_string(&file)?;
     ensure!(text.contains("CREATE ROLE seller"), "{text}");
     let (client, connection) = tokio_postgres::connect(&target, tokio_postgres::NoTls).await?;
-    let driving = tokio::spawn(connection);
+    let connection_task = tokio::spawn(connection);
     let rows = client
         .query_one("SELECT count(*), to_regclass('other') IS NULL FROM goods", &[])
         .await?;
@@ -91,40 +91,40 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
         rows.get::<_, i64>(0) == 1000 && rows.get::<_, bool>(1),
         "{rows:?}"
     );
-    driving.abort();
-    in_parallel(&lab, &cluster, &bin_dir, &target).await?;
-    let nowhere = cluster
+    connection_task.abort();
+    check_parallel_dump(&lab, &cluster, &bin_dir, &target).await?;
+    let missing_database = cluster
         .pgctl(&["dump", "create", "--database", "nowhere"])
         .await?;
-    let said = String::from_utf8_lossy(&nowhere.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&missing_database.stderr).into_owned();
     ensure!(
-        nowhere.status.code() == Some(1) && said.contains("nowhere"),
-        "{said}"
+        missing_database.status.code() == Some(1) && stderr.contains("nowhere"),
+        "{stderr}"
     );
     Ok(())
 }
 
 /// Takes a parallel dump, and loads one of its schemas in parallel into the database `rescue`.
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
-async fn in_parallel(lab: &Lab, cluster: &Cluster, bin_dir: &str, target: &str) -> Result<()> {
+async fn check_parallel_dump(lab: &Lab, cluster: &Cluster, bin_dir: &str, target: &str) -> Result<()> {
     let taken = "dump create --database postgres --jobs 2 --keep-until 2099-01-01T00:00Z -o json";
-    let words: Vec<&str> = taken.split(' ').collect();
-    let taken: Value = serde_json::from_str(&cluster.pgctl_ok(&words).await?)?;
+    let args: Vec<&str> = taken.split(' ').collect();
+    let taken: Value = serde_json::from_str(&cluster.pgctl_ok(&args).await?)?;
     let id = taken[0]["id"].as_str().context("an id")?;
-    let config = cluster.config_of("n1");
+    let config = cluster.config_path("n1");
     let listed = cluster
         .pgctl_ok(&["dump", "list", "-o", "json", "--config", &config])
         .await?;
     let listed: Value = serde_json::from_str(&listed)?;
-    let of_it = |dump: &&Value| dump["id"] == id;
-    let entry = listed.as_array().and_then(|all| all.iter().find(of_it));
+    let has_id = |dump: &&Value| dump["id"] == id;
+    let entry = listed.as_array().and_then(|all| all.iter().find(has_id));
     let entry = entry.with_context(|| listed.to_string())?;
     ensure!(
         entry["format"] == "directory" && entry["keep_until_ms"] == 4_070_908_800_000_u64,
         "{entry}"
     );
     let (client, connection) = tokio_postgres::connect(target, tokio_postgres::NoTls).await?;
-    let driving = tokio::spawn(connection);
+    let connection_task = tokio::spawn(connection);
     client.batch_execute("CREATE SCHEMA sales").await?;
     let work = lab.dir().join("work");
     fs::create_dir(&work)?;
@@ -132,19 +132,19 @@ async fn in_parallel(lab: &Lab, cluster: &Cluster, bin_dir: &str, target: &str) 
     let load = [
         "dump", "restore", id, "--dbname", target, "--schema", "sales", "--jobs", "2",
     ];
-    let with = ["--work-dir", &work_dir, "--bin-dir", bin_dir, "--config", &config];
-    cluster.pgctl_ok(&[&load[..], &with[..]].concat()).await?;
+    let options = ["--work-dir", &work_dir, "--bin-dir", bin_dir, "--config", &config];
+    cluster.pgctl_ok(&[&load[..], &options[..]].concat()).await?;
     let rows = client.query_one("SELECT count(*) FROM sales.lines", &[]).await?;
     ensure!(rows.get::<_, i64>(0) == 500, "{rows:?}");
-    driving.abort();
+    connection_task.abort();
     ensure!(
         fs::read_dir(&work)?.next().is_none(),
         "something is left in {work_dir}"
     );
     for node in cluster.data_nodes() {
-        let beside = node.data_dir()?.with_extension("pgctl-dump");
+        let staging_dir = node.data_dir()?.with_extension("pgctl-dump");
         wait_until("nothing is left of the dump", DEADLINE, || async {
-            ensure!(!beside.exists(), "{} is there", beside.display());
+            ensure!(!staging_dir.exists(), "{} is there", staging_dir.display());
             Ok(())
         })
         .await?;

@@ -1,7 +1,7 @@
 //! A node without the current key of an encrypted repository.
 
-use crate::archive::{archived_up_to_now, place};
-use crate::scene::with_goods;
+use crate::archive::{wait_until_archived, create_repository_dir};
+use crate::fixture::start_with_goods;
 use anyhow::{Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, sql, wait_until};
 use std::fs;
@@ -9,7 +9,7 @@ use std::fs;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outdated_key_is_reported_and_archiving_resumes_with_the_new_one() -> Result<()> {
     let lab = Lab::new()?;
-    let (near, far) = (place(&lab)?, lab.dir().join("far"));
+    let (near, far) = (create_repository_dir(&lab)?, lab.dir().join("far"));
     fs::create_dir(&far)?;
     let [key, old, new] = ["repository.key", "old.key", "new.key"].map(|name| lab.dir().join(name));
     for (path, digits) in [(&key, "0f"), (&old, "0f"), (&new, "1f")] {
@@ -20,10 +20,10 @@ async fn an_outdated_key_is_reported_and_archiving_resumes_with_the_new_one() ->
         .repository(&near)
         .encrypted_repository("far", &far, &key)
         .build()?;
-    let (primary, address) = with_goods(&mut cluster).await?;
+    let (primary, address) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
 
-    let config = cluster.config_of(&primary);
+    let config = cluster.config_path(&primary);
     let rotated = lab.dir().join("rotated.toml").display().to_string();
     fs::write(
         &rotated,
@@ -43,7 +43,7 @@ async fn an_outdated_key_is_reported_and_archiving_resumes_with_the_new_one() ->
     ensure!(cluster.pgctl_ok(&["backup", "create"]).await.is_err());
 
     fs::copy(&new, &key)?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
     wait_until("the warning ends", DEADLINE, || is_reported(false)).await?;
     cluster
         .pgctl_ok(&["backup", "verify", "--repair", "--config", &config])

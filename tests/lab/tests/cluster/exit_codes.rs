@@ -22,33 +22,33 @@ struct Script {
     /// The segments and history files that it serves.
     files: BTreeMap<String, Vec<u8>>,
     /// The file names for which it returns an error.
-    trouble: Vec<String>,
+    failing: Vec<String>,
     /// Whether a push succeeds.
-    takes: bool,
+    accepts_pushes: bool,
 }
 
 /// Starts a fake agent that replies to `pgctl-wal` according to `script`.
-fn agent(socket: &Path, script: Arc<Mutex<Script>>) -> Result<()> {
+fn start_fake_agent(socket: &Path, script: Arc<Mutex<Script>>) -> Result<()> {
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))?;
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let mut question = String::new();
-            if BufReader::new(&stream).read_line(&mut question).is_err() {
+            let mut request = String::new();
+            if BufReader::new(&stream).read_line(&mut request).is_err() {
                 continue;
             }
             let script = script.lock().expect("not poisoned");
-            let words: Vec<&str> = question.split_whitespace().collect();
-            let answer = match words.as_slice() {
+            let fields: Vec<&str> = request.split_whitespace().collect();
+            let reply = match fields.as_slice() {
                 ["push", path] => {
                     let name = path.rsplit('/').next().unwrap_or_default();
-                    if script.takes && !script.trouble.iter().any(|it| it == name) {
+                    if script.accepts_pushes && !script.failing.iter().any(|it| it == name) {
                         b"ok\n".to_vec()
                     } else {
                         b"repository main: no answer\n".to_vec()
                     }
                 }
-                [_, name] if script.trouble.iter().any(|it| it == name) => {
+                [_, name] if script.failing.iter().any(|it| it == name) => {
                     b"repository main: no answer\n".to_vec()
                 }
                 [_, name] => match script.files.get(*name) {
@@ -58,14 +58,14 @@ fn agent(socket: &Path, script: Arc<Mutex<Script>>) -> Result<()> {
                 _ => b"what?\n".to_vec(),
             };
             // The client may have disconnected.
-            let _ = (&stream).write_all(&answer);
+            let _ = (&stream).write_all(&reply);
         }
     });
     Ok(())
 }
 
 /// A server that no agent manages.
-struct Plain {
+struct UnmanagedServer {
     host: Host,
     user: OsUser,
     bin_dir: PathBuf,
@@ -73,7 +73,7 @@ struct Plain {
     address: SocketAddr,
 }
 
-impl Plain {
+impl UnmanagedServer {
     fn run(&self, program: &str, args: &[&str]) -> Result<String> {
         self.host.output(&self.user, &self.bin_dir.join(program), args)
     }
@@ -110,11 +110,11 @@ impl Plain {
 
     /// Removes the data directory. Retries, because a command that the server started may still be writing there.
     fn remove_data(&self) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             match fs::remove_dir_all(&self.data) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-                Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty && begun.elapsed() < DEADLINE => {
+                Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty && started.elapsed() < DEADLINE => {
                     std::thread::sleep(Duration::from_millis(20));
                 }
                 removed => return Ok(removed?),
@@ -122,7 +122,7 @@ impl Plain {
         }
     }
 
-    fn runs(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.host.postmaster_pid(&self.data).is_some()
     }
 
@@ -131,8 +131,8 @@ impl Plain {
     }
 }
 
-struct Bench {
-    plain: Plain,
+struct RecoveryFixture {
+    server: UnmanagedServer,
     /// The base backup of the data directory.
     copy: PathBuf,
     socket: PathBuf,
@@ -144,23 +144,23 @@ struct Bench {
 
 const ROWS: &str = "SELECT count(*) FROM rows";
 
-impl Bench {
+impl RecoveryFixture {
     /// Takes a base backup, then archives three segments with 1,000 rows each.
-    async fn new(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<Bench> {
+    async fn new(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<RecoveryFixture> {
         let mut host = lab.host(name)?;
         host.power_on().await?;
         let user = lab.servers_run_as().clone();
         let home = host.dir().join("home");
         user.make_dir(&home)?;
-        let plain = Plain {
+        let server = UnmanagedServer {
             address: SocketAddr::new(host.ip().into(), lab.port_for(5432)?),
             data: home.join("data"),
             host,
             user,
             bin_dir,
         };
-        let (data, archived) = (plain.data.display().to_string(), home.join("archived"));
-        plain.run(
+        let (data, archived) = (server.data.display().to_string(), home.join("archived"));
+        server.run(
             "initdb",
             &[
                 "-D",
@@ -174,27 +174,27 @@ impl Bench {
             ],
         )?;
         fs::write(
-            plain.data.join("pg_hba.conf"),
+            server.data.join("pg_hba.conf"),
             "local all all trust\nlocal replication all trust\nhost all all all trust\n",
         )?;
-        plain.user.make_dir(&archived)?;
-        plain.configure(&[
-            ("listen_addresses", &plain.address.ip().to_string()),
-            ("port", &plain.address.port().to_string()),
+        server.user.make_dir(&archived)?;
+        server.configure(&[
+            ("listen_addresses", &server.address.ip().to_string()),
+            ("port", &server.address.port().to_string()),
             ("unix_socket_directories", &home.display().to_string()),
             ("archive_mode", "on"),
             ("archive_command", &format!("cp %p {}/%f", archived.display())),
             ("fsync", "off"),
         ])?;
-        plain.start()?;
-        let (address, copy) = (plain.address, home.join("copy"));
+        server.start()?;
+        let (address, copy) = (server.address, home.join("copy"));
         wait_until("the server answers", DEADLINE, || async {
             sql::value(address, "SELECT 1").await
         })
         .await?;
         let (socket_dir, port) = (home.display().to_string(), address.port().to_string());
         let copy_text = copy.display().to_string();
-        plain.run(
+        server.run(
             "pg_basebackup",
             &[
                 "-U",
@@ -231,8 +231,8 @@ impl Bench {
             Ok(())
         })
         .await?;
-        plain.stop("fast");
-        plain.remove_data()?;
+        server.stop("fast");
+        server.remove_data()?;
         let mut files = BTreeMap::new();
         for entry in fs::read_dir(&archived)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -242,68 +242,68 @@ impl Bench {
         ensure!(segments.len() >= 3, "{segments:?}");
         let script = Arc::new(Mutex::new(Script {
             files,
-            takes: true,
+            accepts_pushes: true,
             ..Script::default()
         }));
         let socket = home.join("s");
-        agent(&socket, Arc::clone(&script))?;
-        Ok(Bench {
-            plain,
+        start_fake_agent(&socket, Arc::clone(&script))?;
+        Ok(RecoveryFixture {
+            server,
             copy,
             socket,
-            helper: binaries::ours("pgctl-wal")?,
+            helper: binaries::pgctl_binary("pgctl-wal")?,
             script,
             segments,
         })
     }
 
     /// Restores the backup and starts recovery, with `verb` as the `pgctl-wal` subcommand.
-    fn recover(&self, signal: &str, verb: &str, more: &[(&str, &str)]) -> Result<()> {
-        self.plain.stop("immediate");
-        self.plain.remove_data()?;
-        let _ = fs::remove_file(self.plain.data.with_extension("log"));
+    fn recover(&self, signal: &str, verb: &str, extra_settings: &[(&str, &str)]) -> Result<()> {
+        self.server.stop("immediate");
+        self.server.remove_data()?;
+        let _ = fs::remove_file(self.server.data.with_extension("log"));
         let (from, to) = (
             self.copy.display().to_string(),
-            self.plain.data.display().to_string(),
+            self.server.data.display().to_string(),
         );
-        self.plain
+        self.server
             .host
-            .output(&self.plain.user, Path::new("cp"), &["-a", &from, &to])?;
+            .output(&self.server.user, Path::new("cp"), &["-a", &from, &to])?;
         let restore = format!("{} {} {verb} %f %p", self.helper.display(), self.socket.display());
-        self.plain
+        self.server
             .configure(&[("archive_mode", "off"), ("restore_command", &restore)])?;
-        self.plain.configure(more)?;
-        fs::write(self.plain.data.join(signal), "")?;
-        self.plain.start()
+        self.server.configure(extra_settings)?;
+        fs::write(self.server.data.join(signal), "")?;
+        self.server.start()
     }
 
-    async fn ends_with(&self, rows: &str) -> Result<()> {
+    async fn expect_recovery_with_rows(&self, rows: &str) -> Result<()> {
         let reached = wait_until("recovery has ended", DEADLINE, || async {
             ensure!(
-                self.plain.value("SELECT pg_is_in_recovery()").await? == "f",
+                self.server.value("SELECT pg_is_in_recovery()").await? == "f",
                 "in recovery"
             );
             Ok(())
         })
         .await;
-        reached.with_context(|| self.plain.log())?;
-        let found = self.plain.value(ROWS).await?;
-        ensure!(found == rows, "{found} rows: {}", self.plain.log());
+        reached.with_context(|| self.server.log())?;
+        let found = self.server.value(ROWS).await?;
+        ensure!(found == rows, "{found} rows: {}", self.server.log());
         Ok(())
     }
 
-    async fn stops(&self) -> Result<()> {
+    async fn expect_fatal_stop(&self) -> Result<()> {
         let stopped = wait_until("the server has stopped", DEADLINE, || async {
-            ensure!(!self.plain.runs(), "it runs");
-            ensure!(self.plain.log().contains("FATAL"), "it has not said why");
+            ensure!(!self.server.is_running(), "it runs");
+            ensure!(self.server.log().contains("FATAL"), "it has not said why");
             Ok(())
         })
         .await;
-        stopped.with_context(|| self.plain.log())?;
+        stopped.with_context(|| self.server.log())?;
         ensure!(
-            self.plain.data.join("recovery.signal").exists(),
+            self.server.data.join("recovery.signal").exists(),
             "the recovery was ended: {}",
-            self.plain.log()
+            self.server.log()
         );
         Ok(())
     }
@@ -313,118 +313,118 @@ impl Bench {
     }
 }
 
-async fn matrix(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
-    let bench = Bench::new(lab, bin_dir, name).await?;
-    let last = bench.segments[bench.segments.len() - 1].clone();
-    let middle = bench.segments[bench.segments.len() - 2].clone();
+async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
+    let fixture = RecoveryFixture::new(lab, bin_dir, name).await?;
+    let last = fixture.segments[fixture.segments.len() - 1].clone();
+    let middle = fixture.segments[fixture.segments.len() - 2].clone();
 
     // All segments are served, then "absent" ends recovery.
-    bench.recover("recovery.signal", "get", &[])?;
-    bench.ends_with("3000").await?;
+    fixture.recover("recovery.signal", "get", &[])?;
+    fixture.expect_recovery_with_rows("3000").await?;
 
     // An error for an existing segment stops the server. Recovery continues once the error is gone.
-    bench.script(|script| script.trouble = vec![middle.clone()]);
-    bench.recover("recovery.signal", "get", &[])?;
-    bench.stops().await?;
-    bench.script(|script| script.trouble.clear());
-    bench.plain.start()?;
-    bench.ends_with("3000").await?;
+    fixture.script(|script| script.failing = vec![middle.clone()]);
+    fixture.recover("recovery.signal", "get", &[])?;
+    fixture.expect_fatal_stop().await?;
+    fixture.script(|script| script.failing.clear());
+    fixture.server.start()?;
+    fixture.expect_recovery_with_rows("3000").await?;
 
     // With exit code 1, which other tools use for an outage, the server is promoted and loses rows. This is why exit
     // code 200 is needed.
-    bench.script(|script| script.trouble = vec![last.clone()]);
-    bench.recover("recovery.signal", "get-or-stream", &[])?;
-    bench.ends_with("2000").await?;
+    fixture.script(|script| script.failing = vec![last.clone()]);
+    fixture.recover("recovery.signal", "get-or-stream", &[])?;
+    fixture.expect_recovery_with_rows("2000").await?;
 
     // An unreachable agent counts as an error.
-    let nobody = format!(
+    let without_agent = format!(
         "{} {} get %f %p",
-        bench.helper.display(),
-        bench.socket.with_extension("gone").display()
+        fixture.helper.display(),
+        fixture.socket.with_extension("gone").display()
     );
-    bench.recover("recovery.signal", "get", &[("restore_command", &nobody)])?;
-    bench.stops().await?;
+    fixture.recover("recovery.signal", "get", &[("restore_command", &without_agent)])?;
+    fixture.expect_fatal_stop().await?;
 
     // An invalid command line counts as an error.
-    let mistaken = format!("{} {} get %f", bench.helper.display(), bench.socket.display());
-    bench.recover("recovery.signal", "get", &[("restore_command", &mistaken)])?;
-    bench.stops().await?;
+    let invalid_command = format!("{} {} get %f", fixture.helper.display(), fixture.socket.display());
+    fixture.recover("recovery.signal", "get", &[("restore_command", &invalid_command)])?;
+    fixture.expect_fatal_stop().await?;
 
     // A recovery target that is not reached is fatal regardless of the exit code.
-    bench.script(|script| script.trouble = vec![last.clone()]);
-    bench.recover(
+    fixture.script(|script| script.failing = vec![last.clone()]);
+    fixture.recover(
         "recovery.signal",
         "get-or-stream",
         &[("recovery_target_time", "2100-01-01 00:00:00+00")],
     )?;
-    bench.stops().await?;
+    fixture.expect_fatal_stop().await?;
 
     // A standby keeps running during errors, and fetches the segment afterward.
-    bench.recover(
+    fixture.recover(
         "standby.signal",
         "get-or-stream",
         &[("wal_retrieve_retry_interval", "100ms")],
     )?;
     let reached = |rows: &'static str| {
-        let bench = &bench;
+        let fixture = &fixture;
         async move {
             let seen = wait_until("the standby has the rows", DEADLINE, || async {
-                let found = bench.plain.value(ROWS).await?;
+                let found = fixture.server.value(ROWS).await?;
                 ensure!(found == rows, "{found}");
                 Ok(())
             })
             .await;
-            seen.with_context(|| bench.plain.log())
+            seen.with_context(|| fixture.server.log())
         }
     };
     reached("2000").await?;
     ensure!(
-        bench.plain.value("SELECT pg_is_in_recovery()").await? == "t",
+        fixture.server.value("SELECT pg_is_in_recovery()").await? == "t",
         "it was promoted"
     );
-    bench.script(|script| script.trouble.clear());
+    fixture.script(|script| script.failing.clear());
     reached("3000").await?;
     ensure!(
-        bench.plain.value("SELECT pg_is_in_recovery()").await? == "t",
+        fixture.server.value("SELECT pg_is_in_recovery()").await? == "t",
         "it was promoted"
     );
 
     // Exit code 200 stops a standby, which is why `get-or-stream` never returns it.
-    bench.script(|script| script.trouble = vec![last.clone()]);
-    bench.recover(
+    fixture.script(|script| script.failing = vec![last.clone()]);
+    fixture.recover(
         "standby.signal",
         "get",
         &[("wal_retrieve_retry_interval", "100ms")],
     )?;
     let down = wait_until("the standby is down", DEADLINE, || async {
-        ensure!(!bench.plain.runs(), "it runs");
+        ensure!(!fixture.server.is_running(), "it runs");
         Ok(())
     })
     .await;
-    down.with_context(|| bench.plain.log())?;
+    down.with_context(|| fixture.server.log())?;
 
-    pushes(&bench).await?;
-    bench.plain.stop("fast");
+    check_push_exit_codes(&fixture).await?;
+    fixture.server.stop("fast");
     Ok(())
 }
 
 /// Tests the exit codes of `pgctl-wal push`.
-async fn pushes(bench: &Bench) -> Result<()> {
-    bench.script(|script| {
-        script.trouble.clear();
-        script.takes = false;
+async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
+    fixture.script(|script| {
+        script.failing.clear();
+        script.accepts_pushes = false;
     });
-    let push = format!("{} {} push %p", bench.helper.display(), bench.socket.display());
-    bench.recover(
+    let push = format!("{} {} push %p", fixture.helper.display(), fixture.socket.display());
+    fixture.recover(
         "recovery.signal",
         "get",
         &[("archive_mode", "on"), ("archive_command", &push)],
     )?;
-    bench.ends_with("3000").await?;
-    let plain = &bench.plain;
-    plain.value("SELECT pg_switch_wal()").await?;
+    fixture.expect_recovery_with_rows("3000").await?;
+    let server = &fixture.server;
+    server.value("SELECT pg_switch_wal()").await?;
     wait_until("the refusal is counted", DEADLINE, || async {
-        let failed: u64 = plain
+        let failed: u64 = server
             .value("SELECT failed_count FROM pg_stat_archiver")
             .await?
             .parse()?;
@@ -433,51 +433,51 @@ async fn pushes(bench: &Bench) -> Result<()> {
     })
     .await?;
     let archiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'";
-    let before = plain.value(archiver).await?;
-    bench.script(|script| script.takes = true);
+    let before = server.value(archiver).await?;
+    fixture.script(|script| script.accepts_pushes = true);
     wait_until("all is archived once it is taken", DEADLINE, || async {
         let waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
-        let waiting = plain.value(waiting).await?;
+        let waiting = server.value(waiting).await?;
         ensure!(waiting == "0", "{waiting} files wait");
         Ok(())
     })
     .await
-    .with_context(|| plain.log())?;
+    .with_context(|| server.log())?;
     ensure!(
-        plain.value(archiver).await? == before,
+        server.value(archiver).await? == before,
         "the archiver died of a refusal"
     );
     // A missing helper exits with 127, which `pg_stat_archiver` does not count. This is why pgctl monitors the waiting
     // files instead.
-    let counted = plain.value("SELECT failed_count FROM pg_stat_archiver").await?;
+    let counted = server.value("SELECT failed_count FROM pg_stat_archiver").await?;
     let missing = format!(
         "{}.gone {} push %p",
-        bench.helper.display(),
-        bench.socket.display()
+        fixture.helper.display(),
+        fixture.socket.display()
     );
     sql::query(
-        plain.address,
+        server.address,
         &format!("ALTER SYSTEM SET archive_command = '{missing}'"),
     )
     .await?;
-    plain.value("SELECT pg_reload_conf()").await?;
-    plain.value("SELECT pg_switch_wal()").await?;
+    server.value("SELECT pg_reload_conf()").await?;
+    server.value("SELECT pg_switch_wal()").await?;
     wait_until("the archiver has died of it", DEADLINE, || async {
-        ensure!(plain.log().contains("127"), "not yet");
+        ensure!(server.log().contains("127"), "not yet");
         Ok(())
     })
     .await
-    .with_context(|| plain.log())?;
-    let now = plain.value("SELECT failed_count FROM pg_stat_archiver").await?;
+    .with_context(|| server.log())?;
+    let now = server.value("SELECT failed_count FROM pg_stat_archiver").await?;
     ensure!(now == counted, "it is counted after all: {counted}, {now}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_exit_codes_do_to_a_server_what_they_are_for() -> Result<()> {
+async fn server_reacts_to_each_exit_code_as_intended() -> Result<()> {
     let lab = Lab::new()?;
     for (index, bin_dir) in binaries::postgres_bin_dirs()?.into_iter().enumerate() {
-        matrix(&lab, bin_dir.clone(), &format!("plain{index}"))
+        check_exit_codes(&lab, bin_dir.clone(), &format!("plain{index}"))
             .await
             .with_context(|| bin_dir.display().to_string())?;
     }

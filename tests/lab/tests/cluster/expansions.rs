@@ -1,7 +1,7 @@
 //! Tests an expand and contract migration during a failover, while the old application keeps writing.
 
-use crate::rollouts::{OWNER, Stage, connect, value};
-use crate::scene::RECOVERY;
+use crate::rollouts::{OWNER, RolloutFixture, connect, value};
+use crate::fixture::RECOVERY_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, wait_until};
 use serde_json::Value;
@@ -21,7 +21,7 @@ ALTER TABLE orders RENAME COLUMN touched TO seen;
 
 /// Inserts and updates rows on whichever server is writable. Returns the acknowledged amounts by ID, and the highest ID
 /// used.
-async fn old_program(servers: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> (BTreeMap<u64, u64>, u64) {
+async fn old_application(servers: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> (BTreeMap<u64, u64>, u64) {
     let (mut acknowledged, mut id) = (BTreeMap::new(), 10_000_u64);
     while !stop.load(Ordering::Relaxed) {
         for server in &servers {
@@ -56,21 +56,21 @@ async fn old_program(servers: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> (BTreeM
     (acknowledged, id)
 }
 
-async fn versions(stage: &Stage, database: &str) -> Result<Value> {
-    let words = ["ddl", "versions", "--database", database, "-o", "json"];
+async fn versions(rollout_fixture: &RolloutFixture, database: &str) -> Result<Value> {
+    let args = ["ddl", "versions", "--database", database, "-o", "json"];
     Ok(serde_json::from_str(
-        &stage.scene.cluster.pgctl_ok(&words).await?,
+        &rollout_fixture.fixture.cluster.pgctl_ok(&args).await?,
     )?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_version_opens_and_closes_without_a_lost_write_though_the_primary_dies_while_it_is_filled()
+async fn expand_and_contract_survive_failover_during_backfill()
 -> Result<()> {
     let lab = Lab::new()?;
-    let mut stage = Stage::set_for_failovers(&lab, "versions", &["straight", "broken"], CHANGE).await?;
-    let script = stage.script.display().to_string();
+    let mut rollout_fixture = RolloutFixture::start_for_failovers(&lab, "versions", &["straight", "broken"], CHANGE).await?;
+    let script = rollout_fixture.script.display().to_string();
     let expand = |database: &'static str| {
-        let words = [
+        let args = [
             "ddl",
             "expand",
             "--yes",
@@ -79,31 +79,31 @@ async fn a_version_opens_and_closes_without_a_lost_write_though_the_primary_dies
             "--version",
             "app_v2",
         ];
-        let mut words: Vec<String> = words.map(str::to_owned).to_vec();
-        words.extend(["--batch-ms".to_owned(), "100".to_owned(), script.clone()]);
-        words
+        let mut args: Vec<String> = args.map(str::to_owned).to_vec();
+        args.extend(["--batch-ms".to_owned(), "100".to_owned(), script.clone()]);
+        args
     };
-    let run = async |stage: &Stage, words: Vec<String>| {
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        stage.scene.cluster.pgctl_ok(&words).await
+    let run = async |rollout_fixture: &RolloutFixture, args: Vec<String>| {
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        rollout_fixture.fixture.cluster.pgctl_ok(&args).await
     };
-    run(&stage, expand("straight")).await?;
-    let straight = stage.until("done").await?;
+    run(&rollout_fixture, expand("straight")).await?;
+    let straight = rollout_fixture.wait_for_phase("done").await?;
 
     let mut servers = Vec::new();
-    for node in stage.scene.cluster.nodes() {
+    for node in rollout_fixture.fixture.cluster.nodes() {
         if let Ok(server) = node.pg_address() {
             servers.push(server);
         }
     }
     let stop = Arc::new(AtomicBool::new(false));
-    let program = tokio::spawn(old_program(servers, Arc::clone(&stop)));
+    let application = tokio::spawn(old_application(servers, Arc::clone(&stop)));
     let mut detached = expand("broken");
     detached.push("--detach".to_owned());
-    run(&stage, detached).await?;
-    let first = stage.scene.first.clone();
-    let watcher = connect(stage.scene.cluster.node(&first).pg_address()?, OWNER, "broken").await?;
-    wait_until("rows are being filled", RECOVERY, || async {
+    run(&rollout_fixture, detached).await?;
+    let first = rollout_fixture.fixture.first_primary.clone();
+    let watcher = connect(rollout_fixture.fixture.cluster.node(&first).pg_address()?, OWNER, "broken").await?;
+    wait_until("rows are being filled", RECOVERY_TIMEOUT, || async {
         let filled = "SELECT count(*) FROM orders WHERE id < 10000 AND pgctl_new_amount IS NOT NULL";
         let filled: u64 = value(&watcher, filled).await?.parse()?;
         ensure!(filled > 0, "none is");
@@ -111,21 +111,21 @@ async fn a_version_opens_and_closes_without_a_lost_write_though_the_primary_dies
         Ok(())
     })
     .await?;
-    let off = stage.scene.cluster.node_mut(&first).power_off()?;
+    let off = rollout_fixture.fixture.cluster.node_mut(&first).power_off()?;
     drop(watcher);
-    let second = stage.scene.writable_after(off).await?;
+    let second = rollout_fixture.fixture.writable_after(off).await?;
     ensure!(second != first, "a node without power cannot be the primary");
-    stage.scene.cluster.node_mut(&first).start().await?;
-    let broken = stage.until("done").await?;
+    rollout_fixture.fixture.cluster.node_mut(&first).start().await?;
+    let broken = rollout_fixture.wait_for_phase("done").await?;
     let fingerprint = |status: &Value| status["rollout"]["fingerprint"].as_str().map(str::to_owned);
     ensure!(
         fingerprint(&broken).is_some() && fingerprint(&broken) == fingerprint(&straight),
         "the schemas differ: {broken} and {straight}"
     );
-    ensure!(versions(&stage, "broken").await?[0]["state"] == "open");
+    ensure!(versions(&rollout_fixture, "broken").await?[0]["state"] == "open");
     // Objects that an open version needs are not leftovers.
-    let words = ["ddl", "janitor", "--database", "broken", "-o", "json"];
-    let janitor: Value = serde_json::from_str(&stage.scene.cluster.pgctl_ok(&words).await?)?;
+    let args = ["ddl", "janitor", "--database", "broken", "-o", "json"];
+    let janitor: Value = serde_json::from_str(&rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
     ensure!(janitor["leftovers"] == serde_json::json!([]), "{janitor}");
 
     // While the old application is active, the contract step fails and reports why.
@@ -140,33 +140,33 @@ async fn a_version_opens_and_closes_without_a_lost_write_though_the_primary_dies
         "--unused-for",
         "3",
     ];
-    let refused = stage.scene.cluster.pgctl(&contract).await?;
+    let refused = rollout_fixture.fixture.cluster.pgctl(&contract).await?;
     ensure!(
         !refused.status.success(),
         "it was contracted under the old program"
     );
-    let failed = stage.until("failed").await?;
+    let failed = rollout_fixture.wait_for_phase("failed").await?;
     let message = failed["rollout"]["message"]
         .as_str()
         .context("a message")?
         .to_owned();
     ensure!(message.contains("old version"), "{message}");
-    stage.scene.cluster.pgctl_ok(&["ddl", "abort", "--yes"]).await?;
-    stage.until("aborted").await?;
+    rollout_fixture.fixture.cluster.pgctl_ok(&["ddl", "abort", "--yes"]).await?;
+    rollout_fixture.wait_for_phase("aborted").await?;
 
-    let client = stage.primary("broken").await?;
+    let client = rollout_fixture.primary("broken").await?;
     client
         .batch_execute("UPDATE app_v2.orders SET amount = amount + 0.5 WHERE id <= 10")
         .await?;
     stop.store(true, Ordering::Relaxed);
-    let (acknowledged, last) = program.await?;
+    let (acknowledged, last) = application.await?;
     ensure!(acknowledged.len() > 50, "only {} rows", acknowledged.len());
     let seen = value(&client, "SELECT amount FROM orders WHERE id = 10").await?;
     ensure!(seen == "60", "the old program sees {seen}");
     tokio::time::sleep(Duration::from_secs(4)).await;
-    stage.scene.cluster.pgctl_ok(&contract).await?;
-    stage.until("done").await?;
-    ensure!(versions(&stage, "broken").await?[0]["state"] == "contracted");
+    rollout_fixture.fixture.cluster.pgctl_ok(&contract).await?;
+    rollout_fixture.wait_for_phase("done").await?;
+    ensure!(versions(&rollout_fixture, "broken").await?[0]["state"] == "contracted");
 
     let sums = format!(
         "SELECT id, round(amount * 100) FROM public.orders WHERE id BETWEEN 10001 AND {last} ORDER BY id"
@@ -192,6 +192,6 @@ async fn a_version_opens_and_closes_without_a_lost_write_though_the_primary_dies
                  WHERE attrelid = 'public.orders'::regclass AND attname IN ('id', 'amount', 'seen')";
     let kinds = value(&client, kinds).await?;
     ensure!(kinds == "numeric(12,2) bigint integer", "{kinds}");
-    stage.scene.end().await?;
+    rollout_fixture.fixture.finish().await?;
     Ok(())
 }

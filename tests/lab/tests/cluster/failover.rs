@@ -1,60 +1,60 @@
 //! Tests failover after the loss of a node or a server.
 
-use crate::disks::moved_from;
-use crate::scene::{RECOVERY, Scene};
+use crate::disks::wait_for_new_primary;
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Result, ensure};
 use lab::{DEADLINE, Lab, Mono, binaries, wait_until};
 use nix::sys::signal::Signal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primarys_node_loses_power_and_comes_back() -> Result<()> {
+async fn primary_loses_power_and_rejoins() -> Result<()> {
     for bin_dir in binaries::postgres_bin_dirs()? {
         // Use a new lab for each version, because nodes with the same name in one lab share their directories.
         let lab = Lab::new()?;
-        let mut scene = Scene::start(&lab, "power", |cluster| {
+        let mut fixture = Fixture::start(&lab, "power", |cluster| {
             cluster.postgres(bin_dir).timing("lan-fast")
         })
         .await?;
-        let first = scene.first.clone();
-        let off = scene.cluster.node_mut(&first).power_off()?;
-        let second = scene.writable_after(off).await?;
+        let first = fixture.first_primary.clone();
+        let off = fixture.cluster.node_mut(&first).power_off()?;
+        let second = fixture.writable_after(off).await?;
         ensure!(second != first, "a node without power cannot be the primary");
-        scene.cluster.node_mut(&first).start().await?;
-        scene.end().await?;
+        fixture.cluster.node_mut(&first).start().await?;
+        fixture.finish().await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_postmaster_is_killed_and_another_node_takes_over() -> Result<()> {
+async fn killed_postmaster_triggers_failover() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "kill", |cluster| cluster.timing("default")).await?;
-    scene
+    let fixture = Fixture::start(&lab, "kill", |cluster| cluster.timing("default")).await?;
+    fixture
         .cluster
-        .node(&scene.first)
+        .node(&fixture.first_primary)
         .signal_postmaster(Signal::SIGKILL)?;
     // The backends outlive the postmaster briefly and may still acknowledge writes, so wait for the new primary first.
-    moved_from(&scene.cluster, &scene.first).await?;
-    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
-    scene.end().await?;
+    wait_for_new_primary(&fixture.cluster, &fixture.first_primary).await?;
+    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_is_lost_and_the_synchronous_set_shrinks_and_grows_again() -> Result<()> {
+async fn synchronous_set_shrinks_and_grows_with_standby_loss() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "shrink", |cluster| cluster.timing("default")).await?;
-    let lost = scene.others[0].clone();
-    let off = scene.cluster.node_mut(&lost).power_off()?;
-    scene.cluster.wait_in_sync(1, RECOVERY).await?;
-    let primary = scene.writable_after(off).await?;
+    let mut fixture = Fixture::start(&lab, "shrink", |cluster| cluster.timing("default")).await?;
+    let lost = fixture.standbys[0].clone();
+    let off = fixture.cluster.node_mut(&lost).power_off()?;
+    fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
+    let primary = fixture.writable_after(off).await?;
     ensure!(
-        primary == scene.first,
+        primary == fixture.first_primary,
         "the loss of a standby must not move the primary"
     );
     // Once the set has shrunk, the cluster also survives the loss of the primary.
     wait_until("the synchronous set is settled", DEADLINE, || async {
-        let names = scene
+        let names = fixture
             .cluster
             .node(&primary)
             .sql("SHOW synchronous_standby_names")
@@ -64,60 +64,60 @@ async fn a_standby_is_lost_and_the_synchronous_set_shrinks_and_grows_again() -> 
         Ok(())
     })
     .await?;
-    let off = scene.cluster.node_mut(&primary).power_off()?;
-    scene.cluster.node_mut(&lost).start().await?;
-    scene.writable_after(off).await?;
-    scene.cluster.node_mut(&primary).start().await?;
-    scene.end().await?;
+    let off = fixture.cluster.node_mut(&primary).power_off()?;
+    fixture.cluster.node_mut(&lost).start().await?;
+    fixture.writable_after(off).await?;
+    fixture.cluster.node_mut(&primary).start().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_loses_power_and_the_cluster_comes_back_in_any_order() -> Result<()> {
+async fn cluster_recovers_from_power_loss_in_any_order() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "cold", |cluster| cluster.timing("lan-fast")).await?;
+    let mut fixture = Fixture::start(&lab, "cold", |cluster| cluster.timing("lan-fast")).await?;
     for order in [["n3", "n1", "n2"], ["n2", "n3", "n1"]] {
         for name in ["n1", "n2", "n3"] {
-            scene.cluster.node_mut(name).power_off()?;
+            fixture.cluster.node_mut(name).power_off()?;
         }
         let off = Mono::now();
         for name in order {
-            scene.cluster.node_mut(name).start().await?;
+            fixture.cluster.node_mut(name).start().await?;
         }
-        scene.writable_after(off).await?;
-        scene.cluster.wait_all_in_sync(RECOVERY).await?;
+        fixture.writable_after(off).await?;
+        fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_fails_over_by_itself_while_no_standby_is_in_sync() -> Result<()> {
+async fn no_automatic_failover_without_synchronous_standby() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "degrade", |cluster| cluster.timing("lan-fast")).await?;
-    for name in scene.others.clone() {
-        scene.cluster.node_mut(&name).power_off()?;
+    let mut fixture = Fixture::start(&lab, "degrade", |cluster| cluster.timing("lan-fast")).await?;
+    for name in fixture.standbys.clone() {
+        fixture.cluster.node_mut(&name).power_off()?;
     }
     // A majority of the agents is down, so the primary must stop accepting writes.
-    let first = scene.first.clone();
-    wait_until("the primary has stopped acknowledging", RECOVERY, || async {
+    let first = fixture.first_primary.clone();
+    wait_until("the primary has stopped acknowledging", RECOVERY_TIMEOUT, || async {
         ensure!(
-            !scene.cluster.node(&first).says("/primary").await,
+            !fixture.cluster.node(&first).endpoint_is_ok("/primary").await,
             "/primary still answers 200"
         );
         Ok(())
     })
     .await?;
     // With the primary down too, a single standby must not be promoted, because it may lack rows.
-    scene.cluster.node_mut(&first).power_off()?;
-    let one = scene.others[0].clone();
-    scene.cluster.node_mut(&one).start().await?;
-    let back = Mono::now();
-    scene.cluster.node_mut(&first).start().await?;
-    scene.writable_after(back).await?;
-    let other = scene.others[1].clone();
-    scene.cluster.node_mut(&other).start().await?;
-    scene.end().await?;
+    fixture.cluster.node_mut(&first).power_off()?;
+    let first_standby = fixture.standbys[0].clone();
+    fixture.cluster.node_mut(&first_standby).start().await?;
+    let restarted = Mono::now();
+    fixture.cluster.node_mut(&first).start().await?;
+    fixture.writable_after(restarted).await?;
+    let second_standby = fixture.standbys[1].clone();
+    fixture.cluster.node_mut(&second_standby).start().await?;
+    fixture.finish().await?;
     Ok(())
 }
 

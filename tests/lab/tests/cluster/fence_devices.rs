@@ -1,8 +1,8 @@
 //! Tests STONITH: if it is required, a lost primary's machine must be off before another node is promoted. The fence
 //! device is a script that implements the ClusterLabs fence agent protocol, and the test controls its power state.
 
-use crate::orders::{epoch, json, member, refused, wait_explained};
-use crate::scene::{RECOVERY, Scene};
+use crate::cli_helpers::{epoch, json, member, expect_failure, wait_for_explanation};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
 use std::fs;
@@ -11,14 +11,14 @@ use std::path::PathBuf;
 
 /// A simulated power distribution unit. Agents request a power-off, and the test performs it.
 struct Pdu {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Pdu {
-    /// Creates the device in `folder`, including the fence agent script.
-    fn new(folder: PathBuf) -> Result<Pdu> {
-        fs::create_dir_all(&folder)?;
-        let at = folder.display();
+    /// Creates the device in `dir`, including the fence agent script.
+    fn new(dir: PathBuf) -> Result<Pdu> {
+        fs::create_dir_all(&dir)?;
+        let at = dir.display();
         let agent = format!(
             "#!/bin/sh
              while IFS='=' read -r name value; do
@@ -32,21 +32,21 @@ impl Pdu {
              exit 1
              "
         );
-        let program = folder.join("fence_lab");
+        let program = dir.join("fence_lab");
         fs::write(&program, agent)?;
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
-        Ok(Pdu { folder })
+        Ok(Pdu { dir })
     }
 
     /// Adds a fence device for every node to each node's configuration.
-    fn wire(&self, cluster: &mut Cluster) -> Result<()> {
+    fn configure_nodes(&self, cluster: &mut Cluster) -> Result<()> {
         let names: Vec<String> = cluster.names();
         let devices = names.iter().map(|name| {
             let options = toml::Table::from_iter([
                 ("plug".to_owned(), toml::Value::from(name.as_str())),
                 ("password".to_owned(), toml::Value::from("hunter2")),
             ]);
-            let agent = self.folder.join("fence_lab").display().to_string();
+            let agent = self.dir.join("fence_lab").display().to_string();
             toml::Value::Table(toml::Table::from_iter([
                 ("node".to_owned(), toml::Value::from(name.as_str())),
                 ("agent".to_owned(), toml::Value::from(agent)),
@@ -62,12 +62,12 @@ impl Pdu {
     }
 
     fn file(&self, what: &str) -> PathBuf {
-        self.folder.join(what)
+        self.dir.join(what)
     }
 
-    async fn pressed(&self, node: &str) -> Result<()> {
+    async fn wait_for_power_off_request(&self, node: &str) -> Result<()> {
         let button = self.file(&format!("pressed-{node}"));
-        wait_until("an agent presses the button", RECOVERY, || async {
+        wait_until("an agent presses the button", RECOVERY_TIMEOUT, || async {
             ensure!(button.exists(), "{} is not there", button.display());
             Ok(())
         })
@@ -76,15 +76,15 @@ impl Pdu {
 }
 
 /// Fails if any node reports itself as primary.
-async fn nobody_serves(cluster: &Cluster) -> Result<()> {
+async fn ensure_no_primary(cluster: &Cluster) -> Result<()> {
     for node in cluster.data_nodes() {
-        ensure!(!node.says("/primary").await, "{} is primary", node.name());
+        ensure!(!node.endpoint_is_ok("/primary").await, "{} is primary", node.name());
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_promoted_before_the_device_says_that_the_old_primary_is_off() -> Result<()> {
+async fn promotion_waits_for_confirmed_power_off() -> Result<()> {
     let lab = match Lab::with_hosts() {
         Ok(lab) => lab,
         Err(error) => {
@@ -93,31 +93,31 @@ async fn nobody_is_promoted_before_the_device_says_that_the_old_primary_is_off()
         }
     };
     let mut cluster = Cluster::builder(&lab, "stonith").timing("lan-fast").build()?;
-    let folder = cluster.node("n1").host().dir().join("pdu");
-    let pdu = Pdu::new(folder)?;
-    pdu.wire(&mut cluster)?;
-    let mut scene = Scene::of(cluster).await?;
-    let first = scene.first.clone();
+    let dir = cluster.node("n1").host().dir().join("pdu");
+    let pdu = Pdu::new(dir)?;
+    pdu.configure_nodes(&mut cluster)?;
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    let first = fixture.first_primary.clone();
     let set = ["config", "set", "stonith=required", "stonith_pause_ms=300"];
-    scene.cluster.pgctl_ok(&set).await?;
-    test_in_peace(&scene, &pdu).await?;
+    fixture.cluster.pgctl_ok(&set).await?;
+    check_fence_test_command(&fixture, &pdu).await?;
 
     // While the device is broken, no node is promoted and `explain` reports why.
-    let before = epoch(&scene.cluster).await?;
+    let before = epoch(&fixture.cluster).await?;
     fs::write(pdu.file("broken"), "")?;
-    scene.cluster.isolate(&first)?;
-    wait_until("explain names the broken device", RECOVERY, || async {
-        let gates = json(&scene.cluster, &["explain", "--shut"]).await?;
-        let gates = gates["cluster"].as_array().cloned().unwrap_or_default();
+    fixture.cluster.isolate(&first)?;
+    wait_until("explain names the broken device", RECOVERY_TIMEOUT, || async {
+        let checks = json(&fixture.cluster, &["explain", "--shut"]).await?;
+        let checks = checks["cluster"].as_array().cloned().unwrap_or_default();
         let found = |id: &str| {
-            let gate = gates.iter().find(|gate| gate["id"] == id);
-            gate.and_then(|gate| gate["found"].as_str())
+            let check = checks.iter().find(|check| check["id"] == id);
+            check.and_then(|check| check["found"].as_str())
                 .unwrap_or_default()
                 .to_owned()
         };
-        ensure!(found("old-holder-is-off").contains(&first), "{gates:?}");
+        ensure!(found("old-holder-is-off").contains(&first), "{checks:?}");
         let device = found("fence-device-works");
-        ensure!(device.contains("does not answer"), "{gates:?}");
+        ensure!(device.contains("does not answer"), "{checks:?}");
         let attempts = device
             .split_once("attempts: ")
             .and_then(|(_, rest)| rest.split_once(')'))
@@ -129,60 +129,60 @@ async fn nobody_is_promoted_before_the_device_says_that_the_old_primary_is_off()
         Ok(())
     })
     .await?;
-    ensure!(epoch(&scene.cluster).await? == before, "an epoch was granted");
-    nobody_serves(&scene.cluster).await?;
+    ensure!(epoch(&fixture.cluster).await? == before, "an epoch was granted");
+    ensure_no_primary(&fixture.cluster).await?;
 
     // Once the device works, the power-off is requested, but no node is promoted until the machine is off.
     fs::remove_file(pdu.file("broken"))?;
-    pdu.pressed(&first).await?;
+    pdu.wait_for_power_off_request(&first).await?;
     ensure!(
-        epoch(&scene.cluster).await? == before,
+        epoch(&fixture.cluster).await? == before,
         "an epoch was granted too early"
     );
-    nobody_serves(&scene.cluster).await?;
-    let at = scene.cluster.node_mut(&first).power_off()?;
+    ensure_no_primary(&fixture.cluster).await?;
+    let at = fixture.cluster.node_mut(&first).power_off()?;
     fs::write(pdu.file(&format!("off-{first}")), "")?;
-    scene.writable_after(at).await?;
-    proof_is_kept(&scene, &first, before).await?;
+    fixture.writable_after(at).await?;
+    check_history_has_proof(&fixture, &first, before).await?;
 
     fs::remove_file(pdu.file(&format!("off-{first}")))?;
-    scene.cluster.heal()?;
-    scene.cluster.node_mut(&first).start().await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    fenced_by_hand(&scene).await?;
-    scene.end().await?;
+    fixture.cluster.heal()?;
+    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    check_manual_fence(&fixture).await?;
+    fixture.finish().await?;
     Ok(())
 }
 
-async fn test_in_peace(scene: &Scene, pdu: &Pdu) -> Result<()> {
-    let target = &scene.others[0];
-    let test = json(&scene.cluster, &["fence", "test", target]).await?;
+async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
+    let target = &fixture.standbys[0];
+    let test = json(&fixture.cluster, &["fence", "test", target]).await?;
     let results = test["results"].as_array().context("results")?;
     ensure!(results.len() == 2, "every other agent is asked: {test}");
-    ensure!(results.iter().all(|one| one["power"] == "on"), "{test}");
+    ensure!(results.iter().all(|result| result["power"] == "on"), "{test}");
     ensure!(!test.to_string().contains("hunter2"), "the output contains a secret: {test}");
     ensure!(
         !pdu.file(&format!("pressed-{target}")).exists(),
         "a status query requested a power-off"
     );
-    let first = ["fence", "test", scene.first.as_str(), "--off", "--yes"];
-    refused(&scene.cluster, &first, 1, &["is the primary"]).await?;
+    let first = ["fence", "test", fixture.first_primary.as_str(), "--off", "--yes"];
+    expect_failure(&fixture.cluster, &first, 1, &["is the primary"]).await?;
     fs::write(pdu.file("broken"), "")?;
-    let told = crate::orders::tell(&scene.cluster, &["fence", "test", target]).await?;
-    ensure!(told.code == 1 && told.out.contains("does not answer"), "{told:?}");
+    let output = crate::cli_helpers::run_pgctl(&fixture.cluster, &["fence", "test", target]).await?;
+    ensure!(output.code == 1 && output.stdout.contains("does not answer"), "{output:?}");
     fs::remove_file(pdu.file("broken"))?;
     Ok(())
 }
 
-async fn proof_is_kept(scene: &Scene, first: &str, before: u64) -> Result<()> {
-    let history = json(&scene.cluster, &["history"]).await?;
+async fn check_history_has_proof(fixture: &Fixture, first: &str, before: u64) -> Result<()> {
+    let history = json(&fixture.cluster, &["history"]).await?;
     let history = history.as_array().context("a list of epochs")?;
     let ended = history.iter().find(|record| record["epoch"] == before);
     let proof = &ended.context("the epoch that ended")?["stonith"][0];
     ensure!(proof["node"] == first && proof["exit_code"] == 2, "{proof}");
     ensure!(proof["output"] == "Status: OFF", "{proof}");
-    let told = scene.cluster.pgctl_ok(&["history"]).await?;
-    ensure!(told.contains("was turned off by"), "{told}");
+    let output = fixture.cluster.pgctl_ok(&["history"]).await?;
+    ensure!(output.contains("was turned off by"), "{output}");
     let granted = history.last().context("the newest epoch")?;
     ensure!(
         granted["proof"].to_string().contains("was powered off by"),
@@ -192,8 +192,8 @@ async fn proof_is_kept(scene: &Scene, first: &str, before: u64) -> Result<()> {
 }
 
 /// Fences and unfences a standby, then the primary.
-async fn fenced_by_hand(scene: &Scene) -> Result<()> {
-    let cluster = &scene.cluster;
+async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
+    let cluster = &fixture.cluster;
     let primary = cluster.primary().await?;
     let standby = cluster
         .data_nodes()
@@ -203,42 +203,42 @@ async fn fenced_by_hand(scene: &Scene) -> Result<()> {
     cluster
         .pgctl_ok(&["fence", standby, "--reason", "memory errors", "--yes"])
         .await?;
-    wait_until("the fenced server is stopped", RECOVERY, || async {
+    wait_until("the fenced server is stopped", RECOVERY_TIMEOUT, || async {
         ensure!(cluster.node(standby).postmaster_pid().is_none(), "it runs");
-        let shown = member(cluster, standby).await?.context("a member")?;
-        ensure!(shown["fenced"]["reason"] == "memory errors", "{shown}");
+        let member_status = member(cluster, standby).await?.context("a member")?;
+        ensure!(member_status["fenced"]["reason"] == "memory errors", "{member_status}");
         Ok(())
     })
     .await?;
-    wait_explained(
+    wait_for_explanation(
         cluster,
         standby,
         &["not-fenced-by-hand", "memory errors"],
-        RECOVERY,
+        RECOVERY_TIMEOUT,
     )
     .await?;
-    refused(
+    expect_failure(
         cluster,
         &["switchover", "--to", standby, "--yes"],
         1,
         &["fenced manually"],
     )
     .await?;
-    cluster.wait_in_sync(1, RECOVERY).await?;
+    cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
     cluster.pgctl_ok(&["unfence", standby]).await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
-    refused(cluster, &["fence", &primary, "--yes"], 1, &["is the primary"]).await?;
+    expect_failure(cluster, &["fence", &primary, "--yes"], 1, &["is the primary"]).await?;
     cluster
         .pgctl_ok(&["fence", &primary, "--yes-fence-primary", "--yes"])
         .await?;
-    wait_until("another node is primary", RECOVERY, || async {
+    wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
         let next = cluster.primary().await?;
         ensure!(next != primary, "{primary} still is");
         Ok(())
     })
     .await?;
-    scene.writable_after(Mono::now()).await?;
+    fixture.writable_after(Mono::now()).await?;
     ensure!(
         cluster.node(&primary).postmaster_pid().is_none(),
         "its server runs"
@@ -248,21 +248,21 @@ async fn fenced_by_hand(scene: &Scene) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_requires_a_watchdog_does_not_start_without_one_and_one_that_would_like_one_does()
+async fn missing_watchdog_blocks_startup_only_if_required()
 -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "dog").timing("lan-fast").build()?;
-    let want = |cluster: &mut Cluster, node: &str, how: &str| {
+    let set_watchdog = |cluster: &mut Cluster, node: &str, mode: &str| {
         let fencing = &mut cluster.node_mut(node).config.fencing;
-        fencing.insert("watchdog".to_owned(), toml::Value::from(how));
+        fencing.insert("watchdog".to_owned(), toml::Value::from(mode));
         fencing.insert(
             "watchdog_device".to_owned(),
             toml::Value::from("/nowhere/watchdog"),
         );
     };
-    want(&mut cluster, "n1", "required");
+    set_watchdog(&mut cluster, "n1", "required");
     cluster.node_mut("n1").start().await?;
-    wait_until("the agent refuses", RECOVERY, || async {
+    wait_until("the agent refuses", RECOVERY_TIMEOUT, || async {
         let log = cluster.node("n1").log_tail(20);
         ensure!(
             log.contains("/nowhere/watchdog") && log.contains("cannot be used"),
@@ -272,12 +272,12 @@ async fn an_agent_that_requires_a_watchdog_does_not_start_without_one_and_one_th
         Ok(())
     })
     .await?;
-    want(&mut cluster, "n1", "automatic");
+    set_watchdog(&mut cluster, "n1", "automatic");
     cluster.start().await?;
-    cluster.wait_in_sync(2, RECOVERY).await?;
-    wait_until("the missing device is reported", RECOVERY, || async {
-        let shown = member(&cluster, "n1").await?.context("a member")?;
-        ensure!(shown["watchdog"]["state"] == "absent", "{shown}");
+    cluster.wait_in_sync(2, RECOVERY_TIMEOUT).await?;
+    wait_until("the missing device is reported", RECOVERY_TIMEOUT, || async {
+        let member_status = member(&cluster, "n1").await?.context("a member")?;
+        ensure!(member_status["watchdog"]["state"] == "absent", "{member_status}");
         let status = cluster.pgctl_ok(&["status"]).await?;
         ensure!(status.contains("watchdog absent"), "{status}");
         Ok(())

@@ -1,6 +1,6 @@
 //! Tests the gRPC API with third-party clients: `grpcurl` through reflection, and the Node.js example.
 
-use crate::scene::in_sync;
+use crate::fixture::start_in_sync;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab};
 use serde_json::Value;
@@ -40,7 +40,7 @@ async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
         .data_nodes(2)
         .witnesses(1)
         .build()?;
-    in_sync(&mut cluster).await?;
+    start_in_sync(&mut cluster).await?;
     let witness = cluster
         .nodes()
         .iter()
@@ -73,13 +73,13 @@ async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
         services.contains("pgctl.procedure.v1.Procedures") && !services.contains("peer"),
         "{services}"
     );
-    let shown: Value =
+    let cluster_status: Value =
         serde_json::from_str(&grpcurl(&viewer, "{}", "pgctl.control.v1.Control/GetCluster").await?)?;
-    for member in shown["members"].as_array().context("members")? {
+    for member in cluster_status["members"].as_array().context("members")? {
         let role = member["role"].as_str().context("a role")?.to_uppercase();
         ensure!(member["roleEnum"] == format!("MEMBER_ROLE_{role}"), "{member}");
     }
-    ensure!(shown["sync"]["modeEnum"] == "SYNC_MODE_QUORUM", "{shown}");
+    ensure!(cluster_status["sync"]["modeEnum"] == "SYNC_MODE_QUORUM", "{cluster_status}");
     ensure!(
         !cluster
             .pgctl_ok(&["status", "-o", "json"])

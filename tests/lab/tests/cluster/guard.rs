@@ -1,97 +1,97 @@
 //! Tests the guard: it must kill the server if the agent cannot, and must be replaced if it dies.
 
 use crate::partition::lab_with_network;
-use crate::scene::{RECOVERY, Scene};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, Node, wait_until};
 use nix::sys::signal::Signal;
 
-async fn server_ends(node: &Node) -> Result<()> {
-    wait_until("the server has ended", RECOVERY, || async {
-        let left: Vec<String> = node
+async fn wait_for_server_exit(node: &Node) -> Result<()> {
+    wait_until("the server has ended", RECOVERY_TIMEOUT, || async {
+        let remaining: Vec<String> = node
             .host()
             .processes()
             .into_iter()
             .filter(|process| process.alive() && process.name.starts_with("postgres"))
             .map(|process| format!("{} {}", process.pid, process.name))
             .collect();
-        ensure!(left.is_empty(), "these processes of it run: {left:?}");
+        ensure!(remaining.is_empty(), "these processes of it run: {remaining:?}");
         Ok(())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_of_a_frozen_agent_is_ended() -> Result<()> {
+async fn guard_kills_server_of_frozen_agent() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "guardfrozen", |cluster| cluster.timing("lan-fast")).await?;
-    let first = scene.first.clone();
-    let frozen = scene.cluster.node(&first).signal_agent(Signal::SIGSTOP)?;
-    server_ends(scene.cluster.node(&first)).await?;
-    scene.writer.wait_for_ack_after(frozen, RECOVERY).await?;
-    scene.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
-    scene.end().await?;
+    let fixture = Fixture::start(&lab, "guardfrozen", |cluster| cluster.timing("lan-fast")).await?;
+    let first = fixture.first_primary.clone();
+    let frozen = fixture.cluster.node(&first).signal_agent(Signal::SIGSTOP)?;
+    wait_for_server_exit(fixture.cluster.node(&first)).await?;
+    fixture.writer.wait_for_ack_after(frozen, RECOVERY_TIMEOUT).await?;
+    fixture.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_of_a_dead_agent_is_ended() -> Result<()> {
+async fn guard_kills_server_of_dead_agent() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "guarddead", |cluster| cluster.timing("lan-fast")).await?;
-    let first = scene.first.clone();
-    let killed = scene.cluster.node(&first).signal_agent(Signal::SIGKILL)?;
-    server_ends(scene.cluster.node(&first)).await?;
-    scene.writer.wait_for_ack_after(killed, RECOVERY).await?;
-    scene.cluster.node_mut(&first).start().await?;
-    scene.end().await?;
+    let mut fixture = Fixture::start(&lab, "guarddead", |cluster| cluster.timing("lan-fast")).await?;
+    let first = fixture.first_primary.clone();
+    let killed = fixture.cluster.node(&first).signal_agent(Signal::SIGKILL)?;
+    wait_for_server_exit(fixture.cluster.node(&first)).await?;
+    fixture.writer.wait_for_ack_after(killed, RECOVERY_TIMEOUT).await?;
+    fixture.cluster.node_mut(&first).start().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 /// Sends `signal` to the guard while the primary is writing, and checks that the agent replaces it.
-async fn guard_is_replaced(name: &str, signal: Signal) -> Result<()> {
+async fn check_guard_replacement(name: &str, signal: Signal) -> Result<()> {
     let lab = Lab::new()?;
     // Use a lease that is long compared with the time that a busy machine needs to start a process.
-    let scene = Scene::start(&lab, name, |cluster| cluster.timing("default")).await?;
-    let first = scene.first.clone();
-    let node = scene.cluster.node(&first);
+    let fixture = Fixture::start(&lab, name, |cluster| cluster.timing("default")).await?;
+    let first = fixture.first_primary.clone();
+    let node = fixture.cluster.node(&first);
     let guard = node
         .guard_pid()
         .context("a node that holds a lease has a guard")?;
     let server = node.postmaster_pid().context("a running server")?;
     lab::processes::signal(guard, signal)?;
-    wait_until("another guard is there", RECOVERY, || async {
+    wait_until("another guard is there", RECOVERY_TIMEOUT, || async {
         let now = node.guard_pid().context("no guard runs")?;
         ensure!(now != guard, "it is the same one");
         Ok(())
     })
     .await?;
-    scene.writer.wait_for_acks(100, DEADLINE).await?;
+    fixture.writer.wait_for_acks(100, DEADLINE).await?;
     ensure!(
         node.postmaster_pid() == Some(server),
         "the server was killed although the agent was healthy"
     );
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_guard_that_is_killed_is_replaced_within_the_lease() -> Result<()> {
-    guard_is_replaced("guardkilled", Signal::SIGKILL).await
+async fn killed_guard_is_replaced_within_the_lease() -> Result<()> {
+    check_guard_replacement("guardkilled", Signal::SIGKILL).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_guard_that_is_stopped_is_replaced_within_the_lease() -> Result<()> {
-    guard_is_replaced("guardstopped", Signal::SIGSTOP).await
+async fn stopped_guard_is_replaced_within_the_lease() -> Result<()> {
+    check_guard_replacement("guardstopped", Signal::SIGSTOP).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_kernel_keeps_clients_from_a_server_whose_agent_and_guard_are_frozen() -> Result<()> {
+async fn kernel_lease_blocks_clients_if_agent_and_guard_freeze() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "kernel", |cluster| cluster.timing("lan-fast")).await?;
-    let first = scene.first.clone();
-    let node = scene.cluster.node(&first);
+    let fixture = Fixture::start(&lab, "kernel", |cluster| cluster.timing("lan-fast")).await?;
+    let first = fixture.first_primary.clone();
+    let node = fixture.cluster.node(&first);
     node.sql("SELECT 1")
         .await
         .context("a primary serves its clients")?;
@@ -99,7 +99,7 @@ async fn the_kernel_keeps_clients_from_a_server_whose_agent_and_guard_are_frozen
     let guard = node.guard_pid().context("a guard")?;
     lab::processes::signal(guard, Signal::SIGSTOP)?;
     let frozen = node.signal_agent(Signal::SIGSTOP)?;
-    wait_until("the old primary is unreachable", RECOVERY, || async {
+    wait_until("the old primary is unreachable", RECOVERY_TIMEOUT, || async {
         ensure!(node.sql("SELECT 1").await.is_err(), "it still does");
         Ok(())
     })
@@ -108,9 +108,9 @@ async fn the_kernel_keeps_clients_from_a_server_whose_agent_and_guard_are_frozen
         node.postmaster_pid() == Some(server),
         "the server exited, so the kernel lease was not tested"
     );
-    scene.writer.wait_for_ack_after(frozen, RECOVERY).await?;
+    fixture.writer.wait_for_ack_after(frozen, RECOVERY_TIMEOUT).await?;
     lab::processes::signal(guard, Signal::SIGCONT)?;
-    scene.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
-    scene.end().await?;
+    fixture.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
+    fixture.finish().await?;
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Tests servers that are running but hung, out of connections, or crashing repeatedly.
 
-use crate::disks::moved_from;
-use crate::orders::{epoch, wait_explained};
-use crate::scene::{RECOVERY, Scene, check, written};
+use crate::disks::wait_for_new_primary;
+use crate::cli_helpers::{epoch, wait_for_explanation};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, Mono, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -11,90 +11,90 @@ use std::time::Duration;
 use tokio_postgres::NoTls;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_postmaster_is_replaced_once_its_open_sessions_are_gone() -> Result<()> {
+async fn hung_postmaster_is_replaced_after_sessions_close() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "hang", |cluster| cluster.timing("lan-fast")).await?;
-    let (first, before) = (scene.first.clone(), epoch(&scene.cluster).await?);
-    scene.cluster.node(&first).signal_postmaster(Signal::SIGSTOP)?;
+    let fixture = Fixture::start(&lab, "hang", |cluster| cluster.timing("lan-fast")).await?;
+    let (first, before) = (fixture.first_primary.clone(), epoch(&fixture.cluster).await?);
+    fixture.cluster.node(&first).signal_postmaster(Signal::SIGSTOP)?;
     // Existing sessions keep committing. Only new connections notice the hang.
-    scene.writer.wait_for_acks(20, DEADLINE).await?;
-    wait_explained(
-        &scene.cluster,
+    fixture.writer.wait_for_acks(20, DEADLINE).await?;
+    wait_for_explanation(
+        &fixture.cluster,
         &first,
         &["server-works", "a new session"],
-        RECOVERY,
+        RECOVERY_TIMEOUT,
     )
     .await?;
     // Wait longer than `hang_after_ms`.
     tokio::time::sleep(Duration::from_secs(7)).await;
     ensure!(
-        epoch(&scene.cluster).await? == before,
+        epoch(&fixture.cluster).await? == before,
         "a primary that commits was replaced"
     );
-    let history = written(scene.writer).await?;
-    moved_from(&scene.cluster, &first).await?;
-    let second = scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    check(&scene.cluster, &second, &history).await
+    let history = stop_writer(fixture.writer).await?;
+    wait_for_new_primary(&fixture.cluster, &first).await?;
+    let second = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    check_history(&fixture.cluster, &second, &history).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
-async fn a_primary_without_a_free_connection_is_left_alone() -> Result<()> {
+async fn connection_exhaustion_causes_no_failover() -> Result<()> {
     // Several times `hang_after_ms`.
-    const LONG_ENOUGH: Duration = Duration::from_secs(4);
+    const OBSERVATION_TIME: Duration = Duration::from_secs(4);
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "crowd", |cluster| cluster.timing("lan-fast")).await?;
-    scene
+    let fixture = Fixture::start(&lab, "crowd", |cluster| cluster.timing("lan-fast")).await?;
+    fixture
         .cluster
         .pgctl_ok(&["config", "set", "hang_after_ms=1000"])
         .await?;
-    let before = epoch(&scene.cluster).await?;
-    let address = scene.cluster.node(&scene.first).pg_address()?;
-    let mut crowd = Vec::new();
+    let before = epoch(&fixture.cluster).await?;
+    let address = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    let mut connections = Vec::new();
     // These superuser connections also use up the reserved slots.
     while let Ok((client, connection)) = sql::config(address).connect(NoTls).await {
-        crowd.push((client, tokio::spawn(connection)));
-        ensure!(crowd.len() < 200, "the server never rejects a connection");
+        connections.push((client, tokio::spawn(connection)));
+        ensure!(connections.len() < 200, "the server never rejects a connection");
     }
-    wait_explained(&scene.cluster, &scene.first, &["connections-are-free"], RECOVERY).await?;
-    tokio::time::sleep(LONG_ENOUGH).await;
+    wait_for_explanation(&fixture.cluster, &fixture.first_primary, &["connections-are-free"], RECOVERY_TIMEOUT).await?;
+    tokio::time::sleep(OBSERVATION_TIME).await;
     ensure!(
         sql::config(address).connect(NoTls).await.is_err(),
         "a connection slot was still free, so the test is inconclusive"
     );
-    scene.writer.wait_for_acks(20, DEADLINE).await?;
-    ensure!(scene.cluster.primary().await? == scene.first, "the primary moved");
+    fixture.writer.wait_for_acks(20, DEADLINE).await?;
+    ensure!(fixture.cluster.primary().await? == fixture.first_primary, "the primary moved");
     ensure!(
-        epoch(&scene.cluster).await? == before,
+        epoch(&fixture.cluster).await? == before,
         "connection exhaustion caused a new epoch"
     );
-    let said = scene
+    let explanation = fixture
         .cluster
-        .pgctl_ok(&["explain", "--node", &scene.first])
+        .pgctl_ok(&["explain", "--node", &fixture.first_primary])
         .await?;
     ensure!(
-        !said.contains("server-works"),
-        "the server counts as hung: {said}"
+        !explanation.contains("server-works"),
+        "the server counts as hung: {explanation}"
     );
-    drop(crowd);
-    wait_until("connections are available again", RECOVERY, || async {
-        let said = scene
+    drop(connections);
+    wait_until("connections are available again", RECOVERY_TIMEOUT, || async {
+        let explanation = fixture
             .cluster
-            .pgctl_ok(&["explain", "--node", &scene.first])
+            .pgctl_ok(&["explain", "--node", &fixture.first_primary])
             .await?;
-        ensure!(!said.contains("connections-are-free"), "{said}");
+        ensure!(!explanation.contains("connections-are-free"), "{explanation}");
         Ok(())
     })
     .await?;
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backend_that_is_killed_takes_no_commit_with_it() -> Result<()> {
+async fn killed_backend_loses_no_commit() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "backend", |cluster| cluster.timing("lan-fast")).await?;
-    let first = scene.cluster.node(&scene.first);
+    let fixture = Fixture::start(&lab, "backend", |cluster| cluster.timing("lan-fast")).await?;
+    let first = fixture.cluster.node(&fixture.first_primary);
     let clients = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() \
                    AND application_name NOT LIKE 'pgctl%'";
     let rows = first.sql(clients).await?;
@@ -103,55 +103,55 @@ async fn a_backend_that_is_killed_takes_no_commit_with_it() -> Result<()> {
     let backend = first.host().outer_pid(backend).context("it runs")?;
     let killed = Mono::now();
     lab::processes::signal(backend, Signal::SIGKILL)?;
-    scene.writable_after(killed).await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    scene.end().await?;
+    fixture.writable_after(killed).await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_that_does_not_stay_up_is_replaced_and_started_with_pauses() -> Result<()> {
+async fn crashing_primary_is_replaced_and_restarted_with_backoff() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "loop", |cluster| cluster.timing("lan-fast")).await?;
-    let victim = scene.others[0].clone();
+    let mut fixture = Fixture::start(&lab, "loop", |cluster| cluster.timing("lan-fast")).await?;
+    let victim = fixture.standbys[0].clone();
     // The server keeps running, but its next start fails. Edit the file directly, because the agent would revert a
     // setting that it wrote itself.
-    let postgres = scene.cluster.node(&victim).config.postgres.as_ref();
-    let by_hand = postgres.context("a data node")?.data_dir.join("postgresql.conf");
-    let before_that = std::fs::read_to_string(&by_hand)?;
-    let mut file = std::fs::OpenOptions::new().append(true).open(&by_hand)?;
+    let postgres = fixture.cluster.node(&victim).config.postgres.as_ref();
+    let conf_path = postgres.context("a data node")?.data_dir.join("postgresql.conf");
+    let original_conf = std::fs::read_to_string(&conf_path)?;
+    let mut file = std::fs::OpenOptions::new().append(true).open(&conf_path)?;
     writeln!(file, "\nshared_preload_libraries = 'no_such_library'")?;
-    scene
+    fixture
         .cluster
         .pgctl_ok(&["switchover", "--to", &victim, "--yes"])
         .await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    scene.cluster.node(&victim).signal_postmaster(Signal::SIGKILL)?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    fixture.cluster.node(&victim).signal_postmaster(Signal::SIGKILL)?;
     // The backends outlive the postmaster briefly and may still acknowledge writes, so wait for the new primary first.
-    moved_from(&scene.cluster, &victim).await?;
-    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
-    wait_explained(&scene.cluster, &victim, &["server-stays-up"], RECOVERY).await?;
-    let starts = |scene: &Scene| {
-        let log = scene.cluster.node(&victim).log_tail(100_000);
+    wait_for_new_primary(&fixture.cluster, &victim).await?;
+    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    wait_for_explanation(&fixture.cluster, &victim, &["server-stays-up"], RECOVERY_TIMEOUT).await?;
+    let starts = |fixture: &Fixture| {
+        let log = fixture.cluster.node(&victim).log_tail(100_000);
         log.matches("started PostgreSQL").count()
     };
-    let before = starts(&scene);
+    let before = starts(&fixture);
     // Without the backoff, there would be several starts per second.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let meanwhile = starts(&scene) - before;
-    ensure!(meanwhile <= 2, "{meanwhile} starts within five seconds");
-    std::fs::write(&by_hand, before_that)?;
-    restart_agent(&mut scene, &victim).await?;
-    scene.end().await?;
+    let new_starts = starts(&fixture) - before;
+    ensure!(new_starts <= 2, "{new_starts} starts within five seconds");
+    std::fs::write(&conf_path, original_conf)?;
+    restart_agent(&mut fixture, &victim).await?;
+    fixture.finish().await?;
     Ok(())
 }
 
-async fn restart_agent(scene: &mut Scene, name: &str) -> Result<()> {
-    scene.cluster.node(name).signal_agent(Signal::SIGTERM)?;
-    wait_until("the agent has ended", RECOVERY, || async {
-        ensure!(scene.cluster.node(name).agent_pid().is_none(), "it still runs");
+async fn restart_agent(fixture: &mut Fixture, name: &str) -> Result<()> {
+    fixture.cluster.node(name).signal_agent(Signal::SIGTERM)?;
+    wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
+        ensure!(fixture.cluster.node(name).agent_pid().is_none(), "it still runs");
         Ok(())
     })
     .await?;
-    scene.cluster.node_mut(name).start().await
+    fixture.cluster.node_mut(name).start().await
 }

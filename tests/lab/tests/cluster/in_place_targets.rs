@@ -1,54 +1,54 @@
 //! Tests in-place restores with each kind of recovery target.
 
-use crate::archive::place;
-use crate::in_place::{MORE, ONE, SALE, Shop, TWO};
-use crate::scene::RECOVERY;
+use crate::archive::create_repository_dir;
+use crate::in_place::{DIGEST_2500_ROWS, DIGEST_1000_ROWS, RESTORE_POINT, RestoreFixture, DIGEST_2000_ROWS};
+use crate::fixture::RECOVERY_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_kind_of_target_is_reached_and_one_that_is_nowhere_is_told() -> Result<()> {
+async fn reaches_every_target_kind_and_reports_missing_target() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
-    let shop = Shop::open(&lab, "targets", &repository).await?;
-    let begun = shop.restore(&["--in-place", "--yes", "--to-name", SALE]).await?;
-    ensure!(begun["phase"] == "inspecting", "{begun}");
-    let node = begun["node"].as_str().context("a node")?.to_owned();
-    shop.shows(&node, TWO).await?;
+    let repository = create_repository_dir(&lab)?;
+    let fixture = RestoreFixture::start(&lab, "targets", &repository).await?;
+    let started = fixture.restore(&["--in-place", "--yes", "--to-name", RESTORE_POINT]).await?;
+    ensure!(started["phase"] == "inspecting", "{started}");
+    let node = started["node"].as_str().context("a node")?.to_owned();
+    fixture.expect_read_only_rows(&node, DIGEST_2000_ROWS).await?;
     let steps: [(&[&str], &str); 6] = [
-        (&["--to-immediate"], ONE),
-        (&["--to-xid", &shop.xid], TWO),
-        (&["--to-xid", &shop.xid, "--exclusive"], ONE),
-        (&["--to-time", &shop.at], MORE),
+        (&["--to-immediate"], DIGEST_1000_ROWS),
+        (&["--to-xid", &fixture.xid], DIGEST_2000_ROWS),
+        (&["--to-xid", &fixture.xid, "--exclusive"], DIGEST_1000_ROWS),
+        (&["--to-time", &fixture.time_at_2500_rows], DIGEST_2500_ROWS),
         // Step backward from a target of another kind.
-        (&["--to-name", SALE], TWO),
-        (&["--to-immediate"], ONE),
+        (&["--to-name", RESTORE_POINT], DIGEST_2000_ROWS),
+        (&["--to-immediate"], DIGEST_1000_ROWS),
     ];
     for (target, content) in steps {
-        let reached = shop.restore(&[&["--step"], target].concat()).await?;
+        let reached = fixture.restore(&[&["--step"], target].concat()).await?;
         ensure!(reached["phase"] == "inspecting", "{target:?}: {reached}");
-        shop.shows(&node, content)
+        fixture.expect_read_only_rows(&node, content)
             .await
             .with_context(|| format!("{target:?}"))?;
     }
     // The restore point does not exist, and the server would wait for it forever.
-    let mut step = shop
+    let mut step = fixture
         .cluster
         .pgctl_command()?
         .args(["restore", "--step", "--to-name", "never made"])
         .spawn()?;
-    let told = wait_until("the unreachable target is reported", RECOVERY, || async {
-        let shown = shop.restore(&["--status"]).await?;
-        let trouble = shown["trouble"].as_str().unwrap_or_default();
+    let reported = wait_until("the unreachable target is reported", RECOVERY_TIMEOUT, || async {
+        let status = fixture.restore(&["--status"]).await?;
+        let error = status["trouble"].as_str().unwrap_or_default();
         ensure!(
-            shown["phase"] == "restoring" && trouble.contains("target was not reached"),
-            "{shown}"
+            status["phase"] == "restoring" && error.contains("target was not reached"),
+            "{status}"
         );
         Ok(())
     })
     .await;
     step.kill()?;
     step.wait()?;
-    told.with_context(|| shop.logs())?;
-    shop.abort().await
+    reported.with_context(|| fixture.logs())?;
+    fixture.abort().await
 }

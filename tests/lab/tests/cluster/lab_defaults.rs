@@ -1,6 +1,6 @@
 //! Checks that the lab's default cluster matches the installation that the README describes.
 
-use crate::scene::Scene;
+use crate::fixture::Fixture;
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, sql};
 use nix::sys::signal::Signal;
@@ -8,26 +8,26 @@ use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_default_cluster_is_secured_and_fails_its_test_on_a_failover() -> Result<()> {
+async fn default_cluster_is_secured_and_detects_failovers() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "defaults", |cluster| cluster).await?;
-    let secret = scene.cluster.secret.take().context("the cluster has no secret")?;
-    ensure!(!scene.cluster.pgctl(&["list"]).await?.status.success());
+    let mut fixture = Fixture::start(&lab, "defaults", |cluster| cluster).await?;
+    let secret = fixture.cluster.secret.take().context("the cluster has no secret")?;
+    ensure!(!fixture.cluster.pgctl(&["list"]).await?.status.success());
     ensure!(secret.metadata()?.mode() & 0o777 == 0o600);
-    ensure!(std::fs::metadata(scene.cluster.config_of("n1"))?.mode() & 0o777 == 0o640);
+    ensure!(std::fs::metadata(fixture.cluster.config_path("n1"))?.mode() & 0o777 == 0o640);
 
-    let primary = scene.cluster.node(&scene.first);
+    let primary = fixture.cluster.node(&fixture.first_primary);
     let encrypted = "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE query LIKE 'INSERT%lab_writes%'";
     ensure!(sql::value(primary.pg_address()?, encrypted).await? == "t");
 
     primary.signal_postmaster(Signal::SIGKILL)?;
     lab::wait_until("another node is primary", lab::DEADLINE, || async {
-        ensure!(scene.cluster.primary().await? != scene.first);
+        ensure!(fixture.cluster.primary().await? != fixture.first_primary);
         Ok(())
     })
     .await?;
     ensure!(
-        catch_unwind(AssertUnwindSafe(|| drop(scene))).is_err(),
+        catch_unwind(AssertUnwindSafe(|| drop(fixture))).is_err(),
         "the failover went unnoticed"
     );
     Ok(())
@@ -37,7 +37,7 @@ async fn a_default_cluster_is_secured_and_fails_its_test_on_a_failover() -> Resu
 async fn a_clean_start_and_stop_log_no_warning() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = lab::Cluster::builder(&lab, "quiet").build()?;
-    crate::scene::in_sync(&mut cluster).await?;
+    crate::fixture::start_in_sync(&mut cluster).await?;
     for name in cluster.names() {
         cluster.node(&name).signal_agent(Signal::SIGTERM)?;
         lab::wait_until("the agent exits", lab::DEADLINE, || async {
@@ -45,7 +45,7 @@ async fn a_clean_start_and_stop_log_no_warning() -> Result<()> {
             Ok(())
         })
         .await?;
-        crate::scene::in_sync(&mut cluster).await?;
+        crate::fixture::start_in_sync(&mut cluster).await?;
     }
     for node in cluster.nodes() {
         let log = std::fs::read_to_string(node.log_path())?;

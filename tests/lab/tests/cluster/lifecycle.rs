@@ -1,9 +1,9 @@
 //! Tests one cluster's lifecycle on each supported major version: bootstrap, backup, failover, rewind, rollout and
 //! PITR.
 
-use crate::archive::{Rescue, archived_up_to_now, place};
-use crate::rejoin::{diverge, the_table_is_nowhere};
-use crate::scene::{RECOVERY, Scene, check, written};
+use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::rejoin::{diverge, ensure_diverged_table_is_gone};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, binaries, sql, wait_until};
 use std::fs;
@@ -52,8 +52,8 @@ fn bin_dir(major: u32) -> Result<PathBuf> {
 async fn lifecycle(major: u32) -> Result<()> {
     let bin_dir = bin_dir(major)?;
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
-    let mut scene = Scene::start(&lab, &format!("life{major}"), |cluster| {
+    let repository = create_repository_dir(&lab)?;
+    let mut fixture = Fixture::start(&lab, &format!("life{major}"), |cluster| {
         cluster
             .timing("wan")
             .postgres(bin_dir)
@@ -62,47 +62,47 @@ async fn lifecycle(major: u32) -> Result<()> {
     })
     .await
     .context("bootstrap")?;
-    let first = scene.cluster.node(&scene.first).pg_address()?;
+    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     let version: u32 = sql::value(first, "SHOW server_version_num").await?.parse()?;
     ensure!(version / 10_000 == major, "the server has version {version}");
     sql::query(first, SCHEMA).await?;
 
     // The backup precedes the failover, so the recovery has to follow a timeline switch.
-    scene.cluster.pgctl_ok(&["backup", "create"]).await?;
-    let primary = fail_over_and_rewind(&mut scene).await.context("failover")?;
-    let Scene { cluster, writer, .. } = scene;
-    check(&cluster, &primary, &written(writer).await?).await?;
+    fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
+    let primary = fail_over_and_rewind(&mut fixture).await.context("failover")?;
+    let Fixture { cluster, writer, .. } = fixture;
+    check_history(&cluster, &primary, &stop_writer(writer).await?).await?;
 
     let more = "INSERT INTO orders SELECT n, n FROM generate_series(1001, 2000) n";
     cluster.node(&primary).sql(more).await?;
     roll_out(&cluster, &primary).await.context("rollout")?;
     recover_deleted_rows(&cluster, &primary).await.context("PITR")?;
     cluster
-        .pgctl_ok(&["backup", "verify", "--config", &cluster.config_of("n1")])
+        .pgctl_ok(&["backup", "verify", "--config", &cluster.config_path("n1")])
         .await?;
     cluster.pgctl_ok(&["backup", "drill"]).await?;
     Ok(())
 }
 
 /// Returns the new primary.
-async fn fail_over_and_rewind(scene: &mut Scene) -> Result<String> {
-    let old = scene.first.clone();
+async fn fail_over_and_rewind(fixture: &mut Fixture) -> Result<String> {
+    let old = fixture.first_primary.clone();
     // pg_rewind changes relation files in place, whereas a new copy replaces them. The open file reserves its inode.
-    let node = scene.cluster.node(&old);
+    let node = fixture.cluster.node(&old);
     let relation = sql::value(node.pg_address()?, "SELECT pg_relation_filepath('orders')").await?;
     let path = node.data_dir()?.join(relation);
     let file = fs::File::open(&path)?;
 
-    diverge(scene).await?;
-    scene.cluster.node_mut(&old).start().await?;
-    scene.writable_after(Mono::now()).await?;
-    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    diverge(fixture).await?;
+    fixture.cluster.node_mut(&old).start().await?;
+    fixture.writable_after(Mono::now()).await?;
+    let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure!(primary != old, "{old} is still the primary");
-    the_table_is_nowhere(scene).await?;
+    ensure_diverged_table_is_gone(fixture).await?;
     ensure!(
         fs::metadata(&path)?.ino() == file.metadata()?.ino(),
         "{old} was reinitialized instead of rewound:\n{}",
-        scene.cluster.node(&old).log_tail(60)
+        fixture.cluster.node(&old).log_tail(60)
     );
     Ok(primary)
 }
@@ -125,20 +125,20 @@ async fn recover_deleted_rows(cluster: &Cluster, primary: &str) -> Result<()> {
     let server = cluster.node(primary).pg_address()?;
     let target = sql::value(server, "SELECT now()").await?;
     sql::query(server, "SELECT pg_sleep(0.01); DELETE FROM orders").await?;
-    archived_up_to_now(cluster, primary).await?;
+    wait_until_archived(cluster, primary).await?;
 
-    let rescue = Rescue::new(cluster.lab(), cluster, "rescue").await?;
-    rescue.restore(&["--to-time", &target])?;
-    rescue.start().await?;
-    wait_until("the recovery has ended", RECOVERY, || async {
-        ensure!(sql::value(rescue.address, "SELECT pg_is_in_recovery()").await? == "f");
+    let restore_host = RestoreHost::new(cluster.lab(), cluster, "rescue").await?;
+    restore_host.restore(&["--to-time", &target])?;
+    restore_host.start().await?;
+    wait_until("the recovery has ended", RECOVERY_TIMEOUT, || async {
+        ensure!(sql::value(restore_host.address, "SELECT pg_is_in_recovery()").await? == "f");
         Ok(())
     })
     .await
-    .with_context(|| rescue.said())?;
-    ensure!(sql::value(rescue.address, CONTENT).await? == EXPECTED_CONTENT);
+    .with_context(|| restore_host.log_tail())?;
+    ensure!(sql::value(restore_host.address, CONTENT).await? == EXPECTED_CONTENT);
     let writes = "SELECT count(*) FROM lab_writes";
-    ensure!(sql::value(rescue.address, writes).await? == sql::value(server, writes).await?);
-    sql::query(rescue.address, "INSERT INTO orders VALUES (0, 1, 2)").await?;
-    rescue.stop()
+    ensure!(sql::value(restore_host.address, writes).await? == sql::value(server, writes).await?);
+    sql::query(restore_host.address, "INSERT INTO orders VALUES (0, 1, 2)").await?;
+    restore_host.stop()
 }

@@ -1,58 +1,58 @@
 //! Tests routine operations on one cluster: configuration changes, restarts, member tags, reinitialization and pauses.
 
-use crate::scene::{RECOVERY, Scene};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Result, ensure};
 use lab::{Lab, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operators_week() -> Result<()> {
+async fn routine_operations_succeed() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "week", |cluster| cluster).await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    settings_reach_every_server(&scene).await?;
-    what_waits_for_a_restart_gets_it(&scene).await?;
-    a_server_that_does_not_start_with_its_settings_gets_the_old_ones(&scene).await?;
-    nodes_do_what_they_are_for(&scene).await?;
-    a_standby_is_copied_anew(&scene).await?;
-    a_pause_ends_by_itself(&scene).await?;
-    let top = scene.cluster.pgctl_ok(&["top", "--once"]).await?;
+    let fixture = Fixture::start(&lab, "week", |cluster| cluster).await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    check_settings_reach_every_server(&fixture).await?;
+    check_pending_restarts(&fixture).await?;
+    check_unstartable_settings_are_reverted(&fixture).await?;
+    check_member_tags(&fixture).await?;
+    check_reinit(&fixture).await?;
+    check_pause_expires(&fixture).await?;
+    let top = fixture.cluster.pgctl_ok(&["top", "--once"]).await?;
     ensure!(top.contains("/s") && top.contains("paused: "), "{top}");
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 /// Returns the result of `SHOW` on every data node.
-async fn shown(scene: &Scene, setting: &str) -> Result<Vec<String>> {
+async fn show_on_all_nodes(fixture: &Fixture, setting: &str) -> Result<Vec<String>> {
     let mut values = Vec::new();
-    for node in scene.cluster.data_nodes() {
+    for node in fixture.cluster.data_nodes() {
         values.push(lab::sql::value(node.pg_address()?, &format!("SHOW {setting}")).await?);
     }
     Ok(values)
 }
 
-async fn all_have(scene: &Scene, setting: &str, value: &str) -> Result<()> {
-    let values = shown(scene, setting).await?;
+async fn expect_setting(fixture: &Fixture, setting: &str, value: &str) -> Result<()> {
+    let values = show_on_all_nodes(fixture, setting).await?;
     ensure!(values.iter().all(|it| it == value), "{setting}: {values:?}");
     Ok(())
 }
 
-async fn settings_reach_every_server(scene: &Scene) -> Result<()> {
-    let cluster = &scene.cluster;
+async fn check_settings_reach_every_server(fixture: &Fixture) -> Result<()> {
+    let cluster = &fixture.cluster;
     cluster
         .pgctl_ok(&["config", "set", "postgres.work_mem=33MB"])
         .await?;
-    all_have(scene, "work_mem", "33MB").await?;
-    for (wrong, why) in [
+    expect_setting(fixture, "work_mem", "33MB").await?;
+    for (invalid, expected_error) in [
         ("postgres.wrok_mem=8MB", "did you mean work_mem?"),
         ("postgres.work_mem=much", "work_mem"),
         ("postgres.pgctl.member_timeout=1h", "only whole seconds"),
         ("postgres.hba=hots all all all trust", "invalid connection type"),
     ] {
-        let refused = cluster.pgctl(&["config", "set", wrong]).await?;
-        let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+        let refused = cluster.pgctl(&["config", "set", invalid]).await?;
+        let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
         ensure!(
-            !refused.status.success() && said.contains(why),
-            "{wrong} was answered with: {said}"
+            !refused.status.success() && stderr.contains(expected_error),
+            "{invalid} was answered with: {stderr}"
         );
     }
     let rule = "postgres.hba=host all nobody 192.0.2.0/24 reject";
@@ -68,12 +68,12 @@ async fn settings_reach_every_server(scene: &Scene) -> Result<()> {
         "{diff}"
     );
     cluster.pgctl_ok(&["config", "rollback", "0", "--yes"]).await?;
-    all_have(scene, "work_mem", "4MB").await?;
+    expect_setting(fixture, "work_mem", "4MB").await?;
     cluster.pgctl_ok(&["reload"]).await.map(drop)
 }
 
-async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
-    let cluster = &scene.cluster;
+async fn check_pending_restarts(fixture: &Fixture) -> Result<()> {
+    let cluster = &fixture.cluster;
     let nodes = cluster.data_nodes().count();
     // A standby needs at least its primary's value, so pgctl must choose the restart order.
     let set = ["config", "set", "postgres.max_prepared_transactions=7"];
@@ -83,14 +83,14 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
         .matches("restart pending for max_prepared_transactions")
         .count();
     ensure!(waiting == nodes, "{list}");
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
-    all_have(scene, "max_prepared_transactions", "7").await?;
+    expect_setting(fixture, "max_prepared_transactions", "7").await?;
     let again = cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
     ensure!(again.contains("no restart is pending"), "{again}");
 
     // When the value is lowered, the primary must restart first. It stays the primary.
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster
         .pgctl_ok(&["config", "unset", "postgres.max_prepared_transactions"])
         .await?;
@@ -105,8 +105,8 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     ensure!(status.contains("2099-01-10 01:00"), "{status}");
     cluster.pgctl_ok(&["restart", "--cancel"]).await?;
     cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
-    all_have(scene, "max_prepared_transactions", "0").await?;
-    let after = cluster.wait_all_in_sync(RECOVERY).await?;
+    expect_setting(fixture, "max_prepared_transactions", "0").await?;
+    let after = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure!(after == primary, "{after} took over from {primary}");
 
     // After a restart of only the primary, the standbys must report a pending restart.
@@ -116,11 +116,11 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
     let list = cluster.pgctl_ok(&["list"]).await?;
     ensure!(list.matches("restart pending").count() == nodes, "{list}");
     cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
-    all_have(scene, "max_prepared_transactions", "9").await?;
+    expect_setting(fixture, "max_prepared_transactions", "9").await?;
     cluster
         .pgctl_ok(&["config", "unset", "postgres.max_prepared_transactions"])
         .await?;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster
         .pgctl_ok(&["restart", &primary, "--in-place", "--yes"])
         .await?;
@@ -130,12 +130,12 @@ async fn what_waits_for_a_restart_gets_it(scene: &Scene) -> Result<()> {
         .count();
     ensure!(waiting == nodes - 1, "{list}");
     cluster.pgctl_ok(&["restart", "--pending", "--yes"]).await?;
-    all_have(scene, "max_prepared_transactions", "0").await
+    expect_setting(fixture, "max_prepared_transactions", "0").await
 }
 
-async fn a_server_that_does_not_start_with_its_settings_gets_the_old_ones(scene: &Scene) -> Result<()> {
-    let cluster = &scene.cluster;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+async fn check_unstartable_settings_are_reverted(fixture: &Fixture) -> Result<()> {
+    let cluster = &fixture.cluster;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let standby = cluster.data_nodes().map(|node| node.name());
     let standby = standby
         .into_iter()
@@ -147,12 +147,12 @@ async fn a_server_that_does_not_start_with_its_settings_gets_the_old_ones(scene:
     let list = cluster.pgctl_ok(&["list"]).await?;
     ensure!(list.contains("restart pending for huge_pages"), "{list}");
     let restarted = cluster.pgctl(&["restart", standby, "--yes"]).await?;
-    let said = String::from_utf8_lossy(&restarted.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&restarted.stderr).into_owned();
     ensure!(
-        !restarted.status.success() && said.contains("does not start with huge_pages = on"),
-        "{said}"
+        !restarted.status.success() && stderr.contains("does not start with huge_pages = on"),
+        "{stderr}"
     );
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let unset = ["config", "unset", "postgres.huge_pages"];
     cluster.pgctl_ok(&unset).await?;
     let list = cluster.pgctl_ok(&["list"]).await?;
@@ -160,46 +160,46 @@ async fn a_server_that_does_not_start_with_its_settings_gets_the_old_ones(scene:
     Ok(())
 }
 
-async fn nodes_do_what_they_are_for(scene: &Scene) -> Result<()> {
-    let cluster = &scene.cluster;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+async fn check_member_tags(fixture: &Fixture) -> Result<()> {
+    let cluster = &fixture.cluster;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let names = cluster.data_nodes().map(|node| node.name().to_owned());
     let others: Vec<String> = names.filter(|name| *name != primary).collect();
-    let (near, far) = (&others[0], &others[1]);
-    let source = format!("replicatefrom={near}");
+    let (upstream, downstream) = (&others[0], &others[1]);
+    let source = format!("replicatefrom={upstream}");
     cluster
-        .pgctl_ok(&["member", "tag", far, &source, "noloadbalance=true", "nosync=true"])
+        .pgctl_ok(&["member", "tag", downstream, &source, "noloadbalance=true", "nosync=true"])
         .await?;
-    wait_until("it streams from the other standby", RECOVERY, || async {
+    wait_until("it streams from the other standby", RECOVERY_TIMEOUT, || async {
         let topology = cluster.pgctl_ok(&["topology"]).await?;
         // Skip the first line, which describes the cluster.
         let depth = |name: &str| topology.lines().skip(1).find_map(|line| line.find(name));
-        ensure!(depth(far) > depth(near), "{topology}");
+        ensure!(depth(downstream) > depth(upstream), "{topology}");
         let status = cluster.pgctl_ok(&["list"]).await?;
-        ensure!(status.contains(&format!("ANY 1 ({near})")), "{status}");
-        ensure!(!cluster.node(far).says("/replica").await, "{far} takes readers");
+        ensure!(status.contains(&format!("ANY 1 ({upstream})")), "{status}");
+        ensure!(!cluster.node(downstream).endpoint_is_ok("/replica").await, "{downstream} takes readers");
         Ok(())
     })
     .await?;
     // A delayed standby lags on purpose and is still healthy.
-    cluster.pgctl_ok(&["member", "tag", far, "delay=1h"]).await?;
-    let delay = lab::sql::value(cluster.node(far).pg_address()?, "SHOW recovery_min_apply_delay");
+    cluster.pgctl_ok(&["member", "tag", downstream, "delay=1h"]).await?;
+    let delay = lab::sql::value(cluster.node(downstream).pg_address()?, "SHOW recovery_min_apply_delay");
     ensure!(delay.await? == "1h", "not yet");
     let refused = cluster
-        .pgctl(&["member", "tag", near, &format!("replicatefrom={far}")])
+        .pgctl(&["member", "tag", upstream, &format!("replicatefrom={downstream}")])
         .await?;
     ensure!(!refused.status.success(), "a replication cycle was accepted");
-    let mut unset = vec!["member", "tag", far];
+    let mut unset = vec!["member", "tag", downstream];
     for name in ["replicatefrom", "noloadbalance", "nosync", "delay"] {
         unset.extend(["--unset", name]);
     }
     cluster.pgctl_ok(&unset).await?;
-    cluster.wait_all_in_sync(RECOVERY).await.map(drop)
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await.map(drop)
 }
 
-async fn a_standby_is_copied_anew(scene: &Scene) -> Result<()> {
-    let cluster = &scene.cluster;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+async fn check_reinit(fixture: &Fixture) -> Result<()> {
+    let cluster = &fixture.cluster;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let refused = cluster.pgctl(&["reinit", &primary, "--yes"]).await?;
     ensure!(!refused.status.success(), "the primary was reinitialized");
     let node = cluster.data_nodes().find(|node| node.name() != primary);
@@ -207,19 +207,19 @@ async fn a_standby_is_copied_anew(scene: &Scene) -> Result<()> {
     let before = std::fs::metadata(node.data_dir()?)?;
     cluster.pgctl_ok(&["reinit", node.name(), "--yes"]).await?;
     let after = std::fs::metadata(node.data_dir()?)?;
-    let inode = |of: &std::fs::Metadata| std::os::unix::fs::MetadataExt::ino(of);
+    let inode = |metadata: &std::fs::Metadata| std::os::unix::fs::MetadataExt::ino(metadata);
     ensure!(
         inode(&before) != inode(&after),
         "the data directory is the old one"
     );
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let delete = ["reinit", node.name(), "--yes", "--delete-old-data"];
     cluster.pgctl_ok(&delete).await?;
-    cluster.wait_all_in_sync(RECOVERY).await.map(drop)
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await.map(drop)
 }
 
-async fn a_pause_ends_by_itself(scene: &Scene) -> Result<()> {
-    let cluster = &scene.cluster;
+async fn check_pause_expires(fixture: &Fixture) -> Result<()> {
+    let cluster = &fixture.cluster;
     cluster
         .pgctl_ok(&["pause", "--reason", "a new switch", "--for", "3s"])
         .await?;
@@ -228,7 +228,7 @@ async fn a_pause_ends_by_itself(scene: &Scene) -> Result<()> {
         status.contains("until") && status.contains("a new switch"),
         "{status}"
     );
-    wait_until("the pause is over", RECOVERY, || async {
+    wait_until("the pause is over", RECOVERY_TIMEOUT, || async {
         let status = cluster.pgctl_ok(&["status"]).await?;
         ensure!(!status.contains("a new switch"), "{status}");
         Ok(())

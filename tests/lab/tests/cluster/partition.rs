@@ -1,6 +1,6 @@
 //! Tests network partitions. They need root for network namespaces, and are skipped without it.
 
-use crate::scene::{RECOVERY, Scene};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, Target, Writer, WriterOptions, verify, wait_until};
 
@@ -15,9 +15,9 @@ pub fn lab_with_network() -> Option<Lab> {
 }
 
 /// Waits until a node other than `old` is the only primary.
-async fn moved_away(scene: &Scene, old: &str) -> Result<()> {
-    wait_until("another node is primary", RECOVERY, || async {
-        let primary = scene.cluster.primary().await?;
+async fn wait_for_failover(fixture: &Fixture, old: &str) -> Result<()> {
+    wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
+        let primary = fixture.cluster.primary().await?;
         ensure!(primary != old, "{primary} still is");
         Ok(())
     })
@@ -25,101 +25,101 @@ async fn moved_away(scene: &Scene, old: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_is_cut_off_from_everybody() -> Result<()> {
+async fn fails_over_when_primary_is_isolated() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "isolated", |cluster| cluster.timing("lan-fast")).await?;
-    scene.cluster.isolate(&scene.first)?;
-    moved_away(&scene, &scene.first).await?;
-    scene.cluster.heal()?;
-    scene.end().await?;
+    let fixture = Fixture::start(&lab, "isolated", |cluster| cluster.timing("lan-fast")).await?;
+    fixture.cluster.isolate(&fixture.first_primary)?;
+    wait_for_failover(&fixture, &fixture.first_primary).await?;
+    fixture.cluster.heal()?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_is_cut_off_from_its_peers_but_not_from_its_clients() -> Result<()> {
+async fn fails_over_when_primary_reaches_only_clients() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "peers", |cluster| cluster.timing("lan-fast")).await?;
-    scene.cluster.isolate_from_peers(&scene.first)?;
-    moved_away(&scene, &scene.first).await?;
-    scene.cluster.heal()?;
-    scene.end().await?;
+    let fixture = Fixture::start(&lab, "peers", |cluster| cluster.timing("lan-fast")).await?;
+    fixture.cluster.isolate_from_peers(&fixture.first_primary)?;
+    wait_for_failover(&fixture, &fixture.first_primary).await?;
+    fixture.cluster.heal()?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_is_heard_but_hears_nothing() -> Result<()> {
+async fn fails_over_when_primary_cannot_receive() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "deaf", |cluster| cluster.timing("lan-fast")).await?;
-    scene.cluster.deafen(&scene.first)?;
-    moved_away(&scene, &scene.first).await?;
-    scene.cluster.heal()?;
-    scene.end().await?;
+    let fixture = Fixture::start(&lab, "deaf", |cluster| cluster.timing("lan-fast")).await?;
+    fixture.cluster.deafen(&fixture.first_primary)?;
+    wait_for_failover(&fixture, &fixture.first_primary).await?;
+    fixture.cluster.heal()?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_hears_but_is_not_heard() -> Result<()> {
+async fn fails_over_when_primary_cannot_send() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "mute", |cluster| cluster.timing("lan-fast")).await?;
-    scene.cluster.mute(&scene.first)?;
-    moved_away(&scene, &scene.first).await?;
-    scene.cluster.heal()?;
-    scene.end().await?;
+    let fixture = Fixture::start(&lab, "mute", |cluster| cluster.timing("lan-fast")).await?;
+    fixture.cluster.mute(&fixture.first_primary)?;
+    wait_for_failover(&fixture, &fixture.first_primary).await?;
+    fixture.cluster.heal()?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_stay_with_the_cut_off_primary_get_their_last_answer_before_the_new_one_gives_its_first()
+async fn old_primary_stops_acknowledging_before_new_one_starts()
 -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "loyal", |cluster| cluster.timing("lan-fast")).await?;
-    let old = scene.cluster.node(&scene.first).pg_address()?;
-    let loyal = WriterOptions {
+    let fixture = Fixture::start(&lab, "loyal", |cluster| cluster.timing("lan-fast")).await?;
+    let old = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    let pinned = WriterOptions {
         first_client: 100,
         ..WriterOptions::default()
     };
-    let loyal = Writer::start(Target::One(old), loyal);
-    loyal.wait_for_acks(50, DEADLINE).await?;
-    scene.cluster.isolate_from_peers(&scene.first)?;
-    moved_away(&scene, &scene.first).await?;
-    scene.writer.wait_for_acks(100, DEADLINE).await?;
-    let loyal = loyal.stop().await;
-    scene.cluster.heal()?;
-    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    let others = scene.writer.stop().await;
-    let first_of_new = others
+    let pinned = Writer::start(Target::One(old), pinned);
+    pinned.wait_for_acks(50, DEADLINE).await?;
+    fixture.cluster.isolate_from_peers(&fixture.first_primary)?;
+    wait_for_failover(&fixture, &fixture.first_primary).await?;
+    fixture.writer.wait_for_acks(100, DEADLINE).await?;
+    let pinned = pinned.stop().await;
+    fixture.cluster.heal()?;
+    let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let others = fixture.writer.stop().await;
+    let first_new_ack = others
         .acks
         .iter()
         .find(|ack| ack.server != old)
         .context("the new primary acknowledged rows")?;
-    let of_old = loyal
+    let old_primary_acks = pinned
         .acks
         .iter()
         .chain(&others.acks)
         .filter(|ack| ack.server == old);
-    let last_of_old = of_old
+    let last_old_ack = old_primary_acks
         .max_by_key(|ack| ack.acked)
         .context("the old one did, too")?;
-    if last_of_old.acked >= first_of_new.acked {
-        let message = format!("{last_of_old:?} was acknowledged after {first_of_new:?}");
+    if last_old_ack.acked >= first_new_ack.acked {
+        let message = format!("{last_old_ack:?} was acknowledged after {first_new_ack:?}");
         lab::forbid_retry(&message);
         anyhow::bail!(message);
     }
     // The new primary must have the rows of both writers, including those that the old primary acknowledged.
     let mut all = others;
-    all.acks.extend(loyal.acks);
-    all.unknown.extend(loyal.unknown);
-    let verdict = verify(scene.cluster.node(&primary).pg_address()?, &all).await?;
+    all.acks.extend(pinned.acks);
+    all.unknown.extend(pinned.unknown);
+    let verdict = verify(fixture.cluster.node(&primary).pg_address()?, &all).await?;
     ensure!(verdict.is_clean(), "rows are not as they must be: {verdict:?}");
     Ok(())
 }

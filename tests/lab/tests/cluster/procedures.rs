@@ -1,8 +1,8 @@
 //! Tests `pgctl procedure` on real clusters, and procedures that must survive an agent crash.
 
-use crate::archive::{archived_up_to_now, place};
-use crate::rollouts::{OWNER, Stage};
-use crate::scene::{RECOVERY, Scene, refused, until_value, with_goods};
+use crate::archive::{wait_until_archived, create_repository_dir};
+use crate::rollouts::{OWNER, RolloutFixture};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, expect_error_id, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use serde_json::Value;
@@ -14,42 +14,42 @@ async fn procedure(cluster: &Cluster, args: &[&str]) -> Result<Value> {
     serde_json::from_str(&output).context(output)
 }
 
-async fn until(cluster: &Cluster, kind: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
-    wait_until(&format!("the {kind} has come far enough"), RECOVERY, || async {
-        let shown = procedure(cluster, &["show", kind]).await?;
-        ensure!(holds(&shown), "{shown}");
-        Ok(shown)
+async fn wait_for_procedure(cluster: &Cluster, kind: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {
+    wait_until(&format!("the {kind} has come far enough"), RECOVERY_TIMEOUT, || async {
+        let record = procedure(cluster, &["show", kind]).await?;
+        ensure!(condition(&record), "{record}");
+        Ok(record)
     })
     .await
 }
 
-async fn all_ended(cluster: &Cluster) -> Result<()> {
+async fn ensure_none_in_progress(cluster: &Cluster) -> Result<()> {
     let listed = procedure(cluster, &["list"]).await?;
     ensure!(listed["procedures"] == serde_json::json!([]), "{listed}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollout_shows_its_rate_and_is_paused_resumed_and_canceled() -> Result<()> {
+async fn rollout_reports_rate_and_can_be_paused_resumed_canceled() -> Result<()> {
     let lab = Lab::new()?;
     let script = "UPDATE orders SET touched = 1 WHERE slowly();";
-    let stage = Stage::set(&lab, "controls", &["shop"], script).await?;
-    let cluster = &stage.scene.cluster;
+    let rollout_fixture = RolloutFixture::start(&lab, "controls", &["shop"], script).await?;
+    let cluster = &rollout_fixture.fixture.cluster;
     let slowly = "CREATE FUNCTION slowly() RETURNS bool LANGUAGE sql AS 'SELECT pg_sleep(0.01) IS NOT NULL'";
-    stage.primary("shop").await?.batch_execute(slowly).await?;
-    let script = stage.script.to_str().context("a UTF-8 path")?;
+    rollout_fixture.primary("shop").await?.batch_execute(slowly).await?;
+    let script = rollout_fixture.script.to_str().context("a UTF-8 path")?;
     cluster
         .pgctl_ok(&["ddl", "apply", "--yes", "--detach", "--database", "shop", script])
         .await?;
-    let shown = until(cluster, "rollout", |shown| {
-        shown["progress"]["time_left_ms"].is_u64()
+    let record = wait_for_procedure(cluster, "rollout", |record| {
+        record["progress"]["time_left_ms"].is_u64()
     })
     .await?;
     ensure!(
-        shown["progress"]["unit"] == "rows" && shown["progress"]["total"] == 4000,
-        "{shown}"
+        record["progress"]["unit"] == "rows" && record["progress"]["total"] == 4000,
+        "{record}"
     );
-    let id = shown["id"].to_string();
+    let id = record["id"].to_string();
 
     let access = lab.dir().join("operator.access");
     std::fs::write(
@@ -75,9 +75,9 @@ async fn a_rollout_shows_its_rate_and_is_paused_resumed_and_canceled() -> Result
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     ensure!(procedure(cluster, &["show", "switchover"]).await?["state"] == "succeeded");
     ensure!(procedure(cluster, &["resume", &id]).await?["state"] == "running");
-    until(cluster, "rollout", |shown| shown["progress"].is_object()).await?;
+    wait_for_procedure(cluster, "rollout", |record| record["progress"].is_object()).await?;
     ensure!(procedure(cluster, &["cancel", &id, "--yes"]).await?["state"] == "canceled");
-    stage.until("aborted").await?;
+    rollout_fixture.wait_for_phase("aborted").await?;
     ensure!(cluster.pgctl(&["procedure", "watch", &id]).await?.status.code() == Some(1));
     ensure!(cluster.pgctl(&["procedure", "show", "999"]).await?.status.code() == Some(1));
     ensure!(
@@ -88,27 +88,27 @@ async fn a_rollout_shows_its_rate_and_is_paused_resumed_and_canceled() -> Result
             .code()
             == Some(2)
     );
-    all_ended(cluster).await?;
-    stage.scene.end().await.map(drop)
+    ensure_none_in_progress(cluster).await?;
+    rollout_fixture.fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reinit_survives_a_crash_before_and_after_the_rename() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "reinit", |builder| builder).await?;
-    let name = scene.others[0].clone();
+    let mut fixture = Fixture::start(&lab, "reinit", |builder| builder).await?;
+    let name = fixture.standbys[0].clone();
     for (round, failpoint) in ["reinit-recorded", "reinit-data-set-aside"]
         .into_iter()
         .enumerate()
     {
-        let cluster = &mut scene.cluster;
+        let cluster = &mut fixture.cluster;
         cluster.node(&name).arm_failpoint(failpoint)?;
         // The agent can die before it replies.
         cluster.pgctl(&["reinit", &name, "--yes", "--no-wait"]).await?;
         cluster.node(&name).wait_for_failpoint(failpoint).await?;
         cluster.node_mut(&name).start().await?;
         cluster.pgctl_ok(&["procedure", "watch", "reinit"]).await?;
-        cluster.wait_all_in_sync(RECOVERY).await?;
+        cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
         let parent = cluster.node(&name).data_dir()?.parent().context("a parent")?;
         let entries = std::fs::read_dir(parent)?
             .flatten()
@@ -116,35 +116,35 @@ async fn a_reinit_survives_a_crash_before_and_after_the_rename() -> Result<()> {
         let set_aside = entries.filter(|entry| entry.file_name().to_string_lossy().contains(".diverged-"));
         assert_eq!(set_aside.count(), round + 1, "{failpoint}");
     }
-    scene.cluster.pgctl_ok(&["access", "passwords"]).await?;
-    scene
+    fixture.cluster.pgctl_ok(&["access", "passwords"]).await?;
+    fixture
         .cluster
         .pgctl_ok(&["procedure", "watch", "password-rotation"])
         .await?;
-    all_ended(&scene.cluster).await?;
-    scene.end().await.map(drop)
+    ensure_none_in_progress(&fixture.cluster).await?;
+    fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_canceled_job_stops_and_a_restore_does_not_repeat_the_rollout_that_it_undid() -> Result<()> {
+async fn canceled_job_stops_and_restored_rollout_is_not_repeated() -> Result<()> {
     let lab = Lab::new()?;
-    let builder = Cluster::builder(&lab, "undo").repository(&place(&lab)?);
+    let builder = Cluster::builder(&lab, "undo").repository(&create_repository_dir(&lab)?);
     let mut cluster = builder.rollout_role(OWNER).build()?;
-    let (primary, address) = with_goods(&mut cluster).await?;
+    let (primary, address) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=1"]).await?;
     cluster.pgctl_ok(&["backup", "create", "--order"]).await?;
-    let job = until(&cluster, "backup", |shown| {
-        shown["progress"]["done"].as_u64() > Some(0)
+    let job = wait_for_procedure(&cluster, "backup", |record| {
+        record["progress"]["done"].as_u64() > Some(0)
     })
     .await?;
-    refused(&cluster, &["procedure", "pause", "backup"], "cannot-pause").await?;
+    expect_error_id(&cluster, &["procedure", "pause", "backup"], "cannot-pause").await?;
     ensure!(procedure(&cluster, &["cancel", "backup", "--yes"]).await?["state"] == "canceled");
     let source = cluster
         .node(job["node"].as_str().context("a node")?)
         .pg_address()?;
-    until_value(source, "SELECT count(*) FROM pg_stat_progress_basebackup", "0").await?;
+    wait_for_value(source, "SELECT count(*) FROM pg_stat_progress_basebackup", "0").await?;
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=0"]).await?;
-    all_ended(&cluster).await?;
+    ensure_none_in_progress(&cluster).await?;
 
     let setup = format!(
         "CREATE ROLE {OWNER} LOGIN; ALTER TABLE goods ADD note text; ALTER TABLE goods OWNER TO {OWNER}; \
@@ -165,16 +165,16 @@ async fn a_canceled_job_stops_and_a_restore_does_not_repeat_the_rollout_that_it_
             script.to_str().context("a UTF-8 path")?,
         ])
         .await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
     cluster
         .pgctl_ok(&["restore", "--in-place", "--to-name", "before", "--yes"])
         .await?;
     ensure!(procedure(&cluster, &["show", "restore"]).await?["state"] == "needs-operator");
     cluster.pgctl_ok(&["restore", "--commit", "--yes"]).await?;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.pgctl_ok(&["procedure", "watch", "restore"]).await?;
     // The restore requests a backup, which takes longer than the rollout would.
-    until(&cluster, "backup", |shown| shown["state"] == "succeeded").await?;
+    wait_for_procedure(&cluster, "backup", |record| record["state"] == "succeeded").await?;
     let columns =
         "SELECT count(*) FROM pg_attribute WHERE attrelid = 'goods'::regclass AND attname = 'mistake'";
     assert_eq!(

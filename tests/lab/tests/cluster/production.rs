@@ -1,8 +1,8 @@
 //! Tests that ordinary production behavior causes no outage: catalog locks, slow logins, reports, consumers and slow
 //! archives.
 
-use crate::orders::{epoch, events, wait_explained};
-use crate::scene::{RECOVERY, until_value, with_goods};
+use crate::cli_helpers::{epoch, events, wait_for_explanation};
+use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Node, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -20,9 +20,9 @@ async fn cluster(lab: &Lab, name: &str) -> Result<Cluster> {
 async fn cluster_with_timing(lab: &Lab, name: &str, timing: &str) -> Result<Cluster> {
     let builder = Cluster::builder(lab, name).timing(timing);
     let mut cluster = builder.parameter("max_standby_streaming_delay", "-1").build()?;
-    assert_eq!(with_goods(&mut cluster).await?.0, "n1");
+    assert_eq!(start_with_goods(&mut cluster).await?.0, "n1");
     for node in cluster.nodes() {
-        until_value(node.pg_address()?, COUNT, "1000").await?;
+        wait_for_value(node.pg_address()?, COUNT, "1000").await?;
     }
     Ok(cluster)
 }
@@ -40,7 +40,7 @@ async fn session(node: &Node, database: &str, statements: &str) -> Result<Client
 }
 
 async fn until_true(client: &Client, query: &str) -> Result<()> {
-    wait_until(query, RECOVERY, || async {
+    wait_until(query, RECOVERY_TIMEOUT, || async {
         ensure!(client.query_one(query, &[]).await?.get::<_, bool>(0));
         Ok(())
     })
@@ -49,9 +49,9 @@ async fn until_true(client: &Client, query: &str) -> Result<()> {
 
 /// Waits for a standby whose `/primary` check passes, and returns its name. Needs no database login.
 async fn successor(cluster: &Cluster) -> Result<&'static str> {
-    wait_until("a standby is promoted", RECOVERY, || async {
+    wait_until("a standby is promoted", RECOVERY_TIMEOUT, || async {
         for name in ["n2", "n3"] {
-            if cluster.node(name).says("/primary").await {
+            if cluster.node(name).endpoint_is_ok("/primary").await {
                 return Ok(name);
             }
         }
@@ -76,14 +76,14 @@ async fn lock_catalog(cluster: &Cluster, catalog: &str) -> Result<(Client, Clien
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_catalog_lock_neither_stops_the_primary_nor_survives_a_power_failure() -> Result<()> {
+async fn catalog_lock_causes_no_failover_and_no_stuck_restart() -> Result<()> {
     let lab = Lab::new()?;
     // The lease must outlast an agent restart on a busy machine.
     let mut cluster = cluster_with_timing(&lab, "catalog", "wan").await?;
     cluster.pgctl_ok(&["config", "set", "hang_after_ms=2s"]).await?;
     let before = epoch(&cluster).await?;
     let (locker, shop) = lock_catalog(&cluster, "pg_class, pg_attribute").await?;
-    wait_explained(&cluster, "n1", &["server-works"], RECOVERY).await?;
+    wait_for_explanation(&cluster, "n1", &["server-works"], RECOVERY_TIMEOUT).await?;
     tokio::time::sleep(Duration::from_secs(6)).await;
     let waiting = shop
         .query_one("SELECT count(*) FROM pg_locks WHERE NOT granted", &[])
@@ -91,12 +91,12 @@ async fn a_catalog_lock_neither_stops_the_primary_nor_survives_a_power_failure()
     ensure!(waiting.get::<_, i64>(0) <= 5, "the agent's backends accumulate");
     shop.batch_execute("CREATE DATABASE meanwhile").await?;
     assert_eq!(epoch(&cluster).await?, before);
-    ensure!(cluster.node("n1").says("/primary").await);
+    ensure!(cluster.node("n1").endpoint_is_ok("/primary").await);
 
     cluster.node("n1").signal_agent(Signal::SIGKILL)?;
     cluster.node_mut("n1").start().await?;
-    wait_until("the restarted agent accepts writers", RECOVERY, || async {
-        ensure!(cluster.node("n1").says("/primary").await);
+    wait_until("the restarted agent accepts writers", RECOVERY_TIMEOUT, || async {
+        ensure!(cluster.node("n1").endpoint_is_ok("/primary").await);
         Ok(())
     })
     .await?;
@@ -110,8 +110,8 @@ async fn a_catalog_lock_neither_stops_the_primary_nor_survives_a_power_failure()
         cluster.node_mut(&name).power_off()?;
     }
     cluster.start().await?;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
-    until_value(cluster.node(&primary).pg_address()?, COUNT, "1000").await
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    wait_for_value(cluster.node(&primary).pg_address()?, COUNT, "1000").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,7 +141,7 @@ async fn a_failover_needs_no_new_login() -> Result<()> {
     // Block only the agents' logins, because a standby must still connect to its new primary.
     let refuse = "SET synchronous_commit = remote_apply; ALTER ROLE postgres NOLOGIN";
     cluster.node("n1").sql(refuse).await?;
-    wait_explained(&cluster, "n1", &["server-works"], RECOVERY).await?;
+    wait_for_explanation(&cluster, "n1", &["server-works"], RECOVERY_TIMEOUT).await?;
     cluster.node_mut("n1").power_off()?;
     Ok(clients[successor(&cluster).await?].batch_execute(INSERT).await?)
 }
@@ -157,18 +157,18 @@ async fn replaced_configuration_files_are_repaired_without_a_failover() -> Resul
         let lock_out = "SELECT pg_reload_conf(); SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgctl-agent'";
         client.batch_execute(lock_out).await?;
     }
-    wait_until("each agent has restored its entries", RECOVERY, || async {
+    wait_until("each agent has restored its entries", RECOVERY_TIMEOUT, || async {
         ensure!(events(&cluster, "configuration-repaired").await?.len() == 3);
         Ok(())
     })
     .await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     assert_eq!(epoch(&cluster).await?, before);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_on_every_standby_do_not_block_a_failover_in_strict_mode() -> Result<()> {
+async fn standby_reports_do_not_block_strict_failover() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "reports").await?;
     cluster.pgctl_ok(&["config", "set", "sync_mode=strict"]).await?;
@@ -200,7 +200,7 @@ async fn reports_on_every_standby_do_not_block_a_failover_in_strict_mode() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switchover_refuses_a_paused_target_and_terminates_a_blocking_report() -> Result<()> {
+async fn switchover_rejects_paused_target_and_terminates_report() -> Result<()> {
     let lab = Lab::new()?;
     let cluster = cluster(&lab, "backlog").await?;
     let (primary, target) = (cluster.node("n1"), cluster.node("n2"));
@@ -215,7 +215,7 @@ async fn a_switchover_refuses_a_paused_target_and_terminates_a_blocking_report()
     cluster
         .pgctl_ok(&["config", "set", "switchover_deadline_ms=3s"])
         .await?;
-    crate::orders::refused(&cluster, &switchover, 1, &["pg_wal_replay_resume"]).await?;
+    crate::cli_helpers::expect_failure(&cluster, &switchover, 1, &["pg_wal_replay_resume"]).await?;
     client.batch_execute("ALTER TABLE goods ADD note text").await?;
     report.batch_execute("SELECT pg_wal_replay_resume()").await?;
     cluster
@@ -227,7 +227,7 @@ async fn a_switchover_refuses_a_paused_target_and_terminates_a_blocking_report()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() -> Result<()> {
+async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "blockers")
         .timing("default")
@@ -236,7 +236,7 @@ async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() 
         .parameter("archive_mode", "on")
         .parameter("archive_command", "sleep 3600")
         .build()?;
-    let (_, primary) = with_goods(&mut cluster).await?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
     // Use a long deadline, so that it cannot mask a blocked shutdown.
     cluster
         .pgctl_ok(&["config", "set", "switchover_deadline_ms=10min"])
@@ -253,28 +253,28 @@ async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() 
         .arg(format!("postgresql://postgres@{primary}/postgres"))
         .kill_on_drop(true)
         .spawn()?;
-    until_value(
+    wait_for_value(
         primary,
         "SELECT state FROM pg_stat_replication WHERE application_name = 'pg_recvlogical'",
         "streaming",
     )
     .await?;
     for name in ["n2", "n3"] {
-        until_value(
+        wait_for_value(
             cluster.node(name).pg_address()?,
             "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'",
             "cdc",
         )
         .await?;
     }
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     lab::processes::signal(
         consumer.id().context("the consumer runs")?.try_into()?,
         Signal::SIGSTOP,
     )?;
     sql::query(primary, INSERT).await?;
     cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
-    assert_eq!(cluster.wait_all_in_sync(RECOVERY).await?, "n2");
+    assert_eq!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?, "n2");
     ensure!(
         cluster
             .pgctl_ok(&["history"])
@@ -290,11 +290,11 @@ async fn neither_a_consumer_nor_the_archiver_nor_a_client_blocks_a_switchover() 
         Signal::SIGSTOP,
     )?;
     cluster.pgctl_ok(&["switchover", "--to", "n3", "--yes"]).await?;
-    until_value(cluster.node("n3").pg_address()?, COUNT, "1001").await
+    wait_for_value(cluster.node("n3").pg_address()?, COUNT, "1001").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_completes_although_every_query_on_the_standbys_is_slow() -> Result<()> {
+async fn failover_completes_with_slow_standby_queries() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "slow").await?;
     let opened = events(&cluster, "gate-opened").await?.len();
@@ -322,7 +322,7 @@ async fn a_failover_completes_although_every_query_on_the_standbys_is_slow() -> 
         .spawn()
         .context("could not run strace")?;
     cluster.node_mut("n1").power_off()?;
-    wait_until("a standby accepts writes", RECOVERY, || async {
+    wait_until("a standby accepts writes", RECOVERY_TIMEOUT, || async {
         ensure!(events(&cluster, "gate-opened").await?.len() > opened);
         Ok(())
     })
@@ -330,15 +330,15 @@ async fn a_failover_completes_although_every_query_on_the_standbys_is_slow() -> 
     ensure!(strace.try_wait()?.is_none(), "strace could not delay the servers");
     strace.kill().await?;
     let primary = successor(&cluster).await?;
-    until_value(cluster.node(primary).pg_address()?, COUNT, "1000").await
+    wait_for_value(cluster.node(primary).pg_address()?, COUNT, "1000").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_restore_command_restarts_no_standby_in_a_switchover_or_failover() -> Result<()> {
+async fn slow_restore_command_restarts_no_standby() -> Result<()> {
     let lab = Lab::new()?;
     let slow = r#"test -n '%f' && sleep 3600 # an unreachable archive"#;
     let mut cluster = Cluster::builder(&lab, "restoring").timing("default").build()?;
-    with_goods(&mut cluster).await?;
+    start_with_goods(&mut cluster).await?;
     cluster
         .pgctl_ok(&["config", "set", &format!("postgres.restore_command={slow}")])
         .await?;
@@ -346,8 +346,8 @@ async fn a_slow_restore_command_restarts_no_standby_in_a_switchover_or_failover(
     let target = session(cluster.node("n2"), "postgres", "").await?;
     cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
     target.batch_execute(INSERT).await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.node_mut("n2").power_off()?;
-    cluster.wait_for_primary(RECOVERY).await?;
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     until_true(&reader, "SELECT count(*) = 1001 FROM goods").await
 }

@@ -1,7 +1,7 @@
 //! Tests that a standby is promoted only with all WAL that it pledged, and that a node can restart after an interrupted
 //! promotion.
 
-use crate::scene::{RECOVERY, Scene, until_value, with_goods};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::fs::File;
@@ -13,17 +13,17 @@ const COUNT: &str = "SELECT count(*) FROM goods";
 async fn preferring_n2(lab: &Lab, name: &str) -> Result<Cluster> {
     let builder = Cluster::builder(lab, name).timing("default");
     let mut cluster = builder.parameter("max_standby_streaming_delay", "-1").build()?;
-    assert_eq!(with_goods(&mut cluster).await?.0, "n1");
+    assert_eq!(start_with_goods(&mut cluster).await?.0, "n1");
     cluster
         .pgctl_ok(&["member", "tag", "n2", "failover_priority=10"])
         .await?;
-    until_value(cluster.node("n2").pg_address()?, COUNT, "1000").await?;
+    wait_for_value(cluster.node("n2").pg_address()?, COUNT, "1000").await?;
     Ok(cluster)
 }
 
 async fn until_all_wal_is_received(cluster: &Cluster) -> Result<()> {
     let received = "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn = pg_current_wal_flush_lsn()";
-    until_value(cluster.node("n1").pg_address()?, received, "2").await
+    wait_for_value(cluster.node("n1").pg_address()?, received, "2").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,10 +51,10 @@ async fn a_standby_that_cannot_replay_its_wal_is_not_promoted() -> Result<()> {
     file.write_all_at(&[0xAB; 16], 20_000)?;
 
     cluster.node_mut("n1").power_off()?;
-    assert_eq!(cluster.wait_all_in_sync(RECOVERY).await?, "n3");
+    assert_eq!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?, "n3");
     assert_eq!(sql::value(cluster.node("n3").pg_address()?, COUNT).await?, "2000");
     ensure!(cluster.pgctl_ok(&["events"]).await?.contains("wal-damaged"));
-    until_value(cluster.node("n2").pg_address()?, COUNT, "2000").await
+    wait_for_value(cluster.node("n2").pg_address()?, COUNT, "2000").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,7 +72,7 @@ async fn a_query_that_blocks_replay_does_not_prevent_the_promotion() -> Result<(
         .await?;
     until_all_wal_is_received(&cluster).await?;
     cluster.node_mut("n1").power_off()?;
-    assert_eq!(cluster.wait_for_primary(RECOVERY).await?, "n2");
+    assert_eq!(cluster.wait_for_primary(RECOVERY_TIMEOUT).await?, "n2");
     assert_eq!(sql::value(standby, COUNT).await?, "1001");
     Ok(())
 }
@@ -85,14 +85,14 @@ async fn wal_that_ends_inside_a_record_is_not_mistaken_for_damage() -> Result<()
     let start = sql::value(primary, "SELECT pg_current_wal_lsn()").await?;
     let record = "SELECT pg_logical_emit_message(true, 'test', repeat('x', 60000000))";
     tokio::spawn(sql::query(primary, record));
-    until_value(
+    wait_for_value(
         standby,
         &format!("SELECT pg_last_wal_receive_lsn() - '{start}' > 1000000"),
         "t",
     )
     .await?;
     cluster.node_mut("n1").power_off()?;
-    let promoted = cluster.wait_for_primary(RECOVERY).await?;
+    let promoted = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     assert_eq!(
         sql::value(cluster.node(&promoted).pg_address()?, COUNT).await?,
         "1000"
@@ -104,10 +104,10 @@ async fn wal_that_ends_inside_a_record_is_not_mistaken_for_damage() -> Result<()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_loses_power_during_its_promotion_rejoins() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "interrupted", |cluster| cluster.timing("default")).await?;
+    let mut fixture = Fixture::start(&lab, "interrupted", |cluster| cluster.timing("default")).await?;
     for failpoint in ["promotion-timeline-reserved", "promotion-completed"] {
-        let cluster = &mut scene.cluster;
-        let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+        let cluster = &mut fixture.cluster;
+        let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
         let target = cluster
             .names()
             .into_iter()
@@ -120,20 +120,20 @@ async fn a_node_that_loses_power_during_its_promotion_rejoins() -> Result<()> {
             ended = cluster.pgctl(&switchover) => anyhow::bail!("the switchover ended first: {ended:?}"),
         }
         cluster.node_mut(&target).power_off()?;
-        cluster.wait_for_primary(RECOVERY).await?;
+        cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
         cluster.start().await?;
     }
-    scene.end().await.map(drop)
+    fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_logical_slot_that_was_just_dropped_does_not_return_on_the_next_primary() -> Result<()> {
+async fn dropped_logical_slot_stays_dropped_after_switchover() -> Result<()> {
     const SLOTS: &str = "SELECT string_agg(slot_name, ',' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_type = 'logical'";
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "dropped")
         .parameter("wal_level", "logical")
         .build()?;
-    let (_, primary) = with_goods(&mut cluster).await?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
     let standby = cluster.node("n2").pg_address()?;
     sql::query(
         primary,
@@ -141,9 +141,9 @@ async fn a_logical_slot_that_was_just_dropped_does_not_return_on_the_next_primar
     )
     .await?;
     for name in ["n2", "n3"] {
-        until_value(cluster.node(name).pg_address()?, SLOTS, "gone,kept").await?;
+        wait_for_value(cluster.node(name).pg_address()?, SLOTS, "gone,kept").await?;
     }
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     sql::query(primary, "SELECT pg_drop_replication_slot('gone')").await?;
     cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
     assert_eq!(sql::value(standby, SLOTS).await?, "kept");
@@ -151,27 +151,27 @@ async fn a_logical_slot_that_was_just_dropped_does_not_return_on_the_next_primar
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_logical_consumer_that_was_ahead_of_the_standbys_skips_no_new_commit() -> Result<()> {
+async fn consumer_ahead_of_standbys_skips_no_new_commit() -> Result<()> {
     const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "ahead")
         .timing("default")
         .parameter("wal_level", "logical")
         .build()?;
-    let (_, primary) = with_goods(&mut cluster).await?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
     sql::query(
         primary,
         "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
     )
     .await?;
     for name in ["n2", "n3"] {
-        until_value(cluster.node(name).pg_address()?, SLOTS, "1").await?;
+        wait_for_value(cluster.node(name).pg_address()?, SLOTS, "1").await?;
     }
-    cluster.wait_all_in_sync(RECOVERY).await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     // The resume position of a consumer that had received 1 MB more than the standbys.
     let resumes = sql::value(primary, "SELECT pg_current_wal_lsn() + 1000000").await?;
     cluster.node_mut("n1").power_off()?;
-    let promoted = cluster.wait_for_primary(RECOVERY).await?;
+    let promoted = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let beyond = format!("SELECT pg_current_wal_insert_lsn() > '{resumes}'");
     assert_eq!(
         sql::value(cluster.node(&promoted).pg_address()?, &beyond).await?,
@@ -181,12 +181,12 @@ async fn a_logical_consumer_that_was_ahead_of_the_standbys_skips_no_new_commit()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promotion_names_the_slots_that_it_loses() -> Result<()> {
+async fn promotion_reports_lost_slots() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "slotlost")
         .parameter("wal_level", "logical")
         .build()?;
-    let (_, primary) = with_goods(&mut cluster).await?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
     // A pause keeps the standbys from restarting to get their copies of the slot.
     cluster.pgctl_ok(&["pause"]).await?;
     sql::query(
@@ -194,14 +194,14 @@ async fn a_promotion_names_the_slots_that_it_loses() -> Result<()> {
         "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
     )
     .await?;
-    wait_until("the standbys know the slot", RECOVERY, || async {
+    wait_until("the standbys know the slot", RECOVERY_TIMEOUT, || async {
         ensure!(cluster.pgctl_ok(&["explain", "--shut"]).await?.contains("cdc"));
         Ok(())
     })
     .await?;
     cluster.pgctl_ok(&["failover", "--to", "n2", "--yes"]).await?;
-    wait_until("the loss is recorded", RECOVERY, || async {
-        let events = crate::orders::events(&cluster, "slots-lost").await?;
+    wait_until("the loss is recorded", RECOVERY_TIMEOUT, || async {
+        let events = crate::cli_helpers::events(&cluster, "slots-lost").await?;
         ensure!(events.len() == 1 && events[0].ends_with(": cdc"), "{events:?}");
         Ok(())
     })
@@ -209,13 +209,13 @@ async fn a_promotion_names_the_slots_that_it_loses() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_that_starts_anyway_takes_missing_slots_along() -> Result<()> {
+async fn restarting_standby_copies_missing_slots() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "along")
         .timing("default")
         .parameter("wal_level", "logical")
         .build()?;
-    let (_, primary) = with_goods(&mut cluster).await?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
     cluster.node_mut("n2").power_off()?;
     sql::query(
         primary,
@@ -227,7 +227,7 @@ async fn a_standby_that_starts_anyway_takes_missing_slots_along() -> Result<()> 
         cluster.node("n2").pg_address()?,
         "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'",
     );
-    let at_first = wait_until("the standby accepts connections", RECOVERY, || {
+    let at_first = wait_until("the standby accepts connections", RECOVERY_TIMEOUT, || {
         sql::value(standby, slots)
     })
     .await?;

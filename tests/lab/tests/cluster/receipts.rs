@@ -1,7 +1,7 @@
 //! Tests fencing of servers that the agent did not expect: one whose data directory has moved, and a manually promoted
 //! standby.
 
-use crate::scene::{RECOVERY, Scene};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Node, OsUser, processes, wait_until};
 use nix::sys::signal::Signal;
@@ -10,9 +10,9 @@ use std::path::Path;
 /// Unmounts the host's control groups, through which the agent would otherwise find every server process.
 async fn without_control_groups(node: &mut Node) -> Result<()> {
     node.power_on().await?;
-    let place = Path::new("/sys/fs/cgroup/unified");
-    let place = if place.exists() {
-        place
+    let cgroup_mount = Path::new("/sys/fs/cgroup/unified");
+    let cgroup_mount = if cgroup_mount.exists() {
+        cgroup_mount
     } else {
         Path::new("/sys/fs/cgroup")
     };
@@ -20,72 +20,72 @@ async fn without_control_groups(node: &mut Node) -> Result<()> {
         &OsUser::current()?,
         &node.log_path(),
         Path::new("/usr/bin/umount"),
-        &["--lazy", &place.display().to_string()],
+        &["--lazy", &cgroup_mount.display().to_string()],
     )?;
-    let ended = umount.wait().await?;
-    ensure!(ended.success(), "umount ended with {ended}");
+    let status = umount.wait().await?;
+    ensure!(status.success(), "umount ended with {status}");
     Ok(())
 }
 
-async fn ended(pid: i32) -> Result<()> {
-    wait_until("the server has ended", RECOVERY, || async {
-        let left = processes::ProcessInfo::read(pid).filter(processes::ProcessInfo::alive);
-        ensure!(left.is_none(), "{left:?} runs");
+async fn wait_for_exit(pid: i32) -> Result<()> {
+    wait_until("the server has ended", RECOVERY_TIMEOUT, || async {
+        let process = processes::ProcessInfo::read(pid).filter(processes::ProcessInfo::alive);
+        ensure!(process.is_none(), "{process:?} runs");
         Ok(())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_is_ended_though_agent_and_data_directory_are_not_where_they_were() -> Result<()> {
+async fn fences_server_after_data_directory_is_renamed() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "renamed").timing("default").build()?;
     let names: Vec<String> = cluster.names();
     for name in &names {
         without_control_groups(cluster.node_mut(name)).await?;
     }
-    let mut scene = Scene::of(cluster).await?;
-    let first = scene.first.clone();
-    let node = scene.cluster.node_mut(&first);
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    let first = fixture.first_primary.clone();
+    let node = fixture.cluster.node_mut(&first);
     let server = node.postmaster_pid().context("a running server")?;
     let killed = node.signal_agent(Signal::SIGKILL)?;
     let data_dir = node.data_dir()?.to_owned();
     std::fs::rename(&data_dir, data_dir.with_extension("renamed"))?;
-    wait_until("the agent has ended", RECOVERY, || async {
+    wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
         ensure!(node.agent_pid().is_none(), "it runs");
         Ok(())
     })
     .await?;
-    let node = scene.cluster.node_mut(&first);
+    let node = fixture.cluster.node_mut(&first);
     node.start().await?;
-    ended(server).await?;
-    scene.writable_after(killed).await?;
-    // The node rejoins with a new copy. `end` checks that there was never a second writer.
-    scene.end().await?;
+    wait_for_exit(server).await?;
+    fixture.writable_after(killed).await?;
+    // The node rejoins with a new copy. `finish` checks that there was never a second writer.
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_that_was_promoted_by_hand_is_ended_and_follows_again() -> Result<()> {
+async fn manually_promoted_standby_is_fenced_and_rejoins() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "byhand", |cluster| cluster.timing("default")).await?;
-    let primary = scene.cluster.node(&scene.first);
-    let stays = primary.postmaster_pid();
-    for name in &scene.others {
+    let fixture = Fixture::start(&lab, "byhand", |cluster| cluster.timing("default")).await?;
+    let primary = fixture.cluster.node(&fixture.first_primary);
+    let primary_pid = primary.postmaster_pid();
+    for name in &fixture.standbys {
         // Promote each standby twice, because handling the first promotion must not suppress the second.
         for _ in 0..2 {
-            let standby = scene.cluster.node(name);
+            let standby = fixture.cluster.node(name);
             let server = standby.postmaster_pid().context("a running standby")?;
             // The server may be killed before it replies.
             let _ = standby.sql("SELECT pg_promote()").await;
-            ended(server).await?;
-            scene.cluster.wait_all_in_sync(RECOVERY).await?;
+            wait_for_exit(server).await?;
+            fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
         }
     }
     ensure!(
-        primary.postmaster_pid() == stays && primary.says("/primary").await,
+        primary.postmaster_pid() == primary_pid && primary.endpoint_is_ok("/primary").await,
         "the primary did not stay"
     );
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }

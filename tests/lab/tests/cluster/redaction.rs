@@ -1,6 +1,6 @@
 //! Tests that secrets reach PostgreSQL, but appear in no output.
 
-use crate::scene::{RECOVERY, in_sync};
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use serde_json::Value;
@@ -18,7 +18,7 @@ tries = 1
 "#;
 
 async fn run_hook_and_rollout(lab: &Lab, cluster: &Cluster) -> Result<()> {
-    wait_until("the hook's failure is an event", RECOVERY, || async {
+    wait_until("the hook's failure is an event", RECOVERY_TIMEOUT, || async {
         let events = cluster.pgctl_ok(&["events"]).await?;
         ensure!(events.contains("rejected <redacted>"), "{events}");
         Ok(())
@@ -51,7 +51,7 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
     for name in cluster.names() {
         cluster.node_mut(&name).config.hooks = HOOK.parse()?;
     }
-    in_sync(&mut cluster).await?;
+    start_in_sync(&mut cluster).await?;
     run_hook_and_rollout(&lab, &cluster).await?;
     let hba = format!("postgres.hba={ENTRY}1\n{ENTRY}2");
     let mut output = cluster
@@ -67,8 +67,8 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
             "drill_sql=SELECT 'password=MARKER'",
         ])
         .await?;
-    let shown: Value = serde_json::from_str(&output)?;
-    let mut settings = shown["settings"].as_array().context("no settings")?.iter();
+    let config: Value = serde_json::from_str(&output)?;
+    let mut settings = config["settings"].as_array().context("no settings")?.iter();
     let hba = settings
         .find(|setting| setting["key"] == "postgres.hba")
         .context("no entries")?;
@@ -81,7 +81,7 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
     let entries = read_to_string(node.data_dir()?.join("pg_hba.conf"))?;
     ensure!(entries.contains(&format!("{ENTRY}2\n{ENTRY}1")), "{entries}");
     output += &cluster
-        .pgctl_ok(&["config", "rollback", "--yes", &shown["version"].to_string()])
+        .pgctl_ok(&["config", "rollback", "--yes", &config["version"].to_string()])
         .await?;
     assert_eq!(
         sql::value(node.pg_address()?, "SHOW app.jwt_secret").await?,
@@ -110,9 +110,9 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
         "ddl history",
     ] {
         let arguments: Vec<&str> = command.split(' ').chain(["-o", "json"]).collect();
-        let done = cluster.pgctl(&arguments).await?;
-        ensure!(!done.stdout.is_empty(), "{command}: {done:?}");
-        output += &String::from_utf8(done.stdout)?;
+        let result = cluster.pgctl(&arguments).await?;
+        ensure!(!result.stdout.is_empty(), "{command}: {result:?}");
+        output += &String::from_utf8(result.stdout)?;
     }
     for node in cluster.nodes() {
         for path in ["/config", "/patroni", "/cluster", "/history", "/metrics"] {

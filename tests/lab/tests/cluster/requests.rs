@@ -1,7 +1,7 @@
 //! Tests that duplicate, misdirected and untimely requests get a clear response.
 
-use crate::orders::{epoch, json, member, refused, tell};
-use crate::scene::{RECOVERY, Scene};
+use crate::cli_helpers::{epoch, json, member, expect_failure, run_pgctl};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, wait_until};
 use proto::control::control_client::ControlClient;
@@ -9,9 +9,9 @@ use proto::control::{Progress, SwitchoverRequest};
 use std::net::SocketAddr;
 
 /// Sends a switchover request to one agent, and returns its final progress message.
-async fn switch(cluster: &Cluster, agent: SocketAddr, request: &str, to: &str) -> Result<Progress> {
+async fn request_switchover(cluster: &Cluster, agent: SocketAddr, request: &str, to: &str) -> Result<Progress> {
     let secret = cluster.secret.as_deref().context("the cluster has no secret")?;
-    let credentials = trust::Credentials::open(secret, trust::Who::Admin("test".to_owned()))?;
+    let credentials = trust::Credentials::open(secret, trust::Principal::Admin("test".to_owned()))?;
     let trust = trust::Trust {
         credentials: Some(credentials.into()),
         plaintext: false,
@@ -25,8 +25,8 @@ async fn switch(cluster: &Cluster, agent: SocketAddr, request: &str, to: &str) -
         request: request.to_owned(),
         to: to.to_owned(),
     };
-    let mut told = client.switchover(request).await?.into_inner();
-    while let Some(progress) = told.message().await? {
+    let mut updates = client.switchover(request).await?.into_inner();
+    while let Some(progress) = updates.message().await? {
         if progress.outcome.is_some() {
             return Ok(progress);
         }
@@ -37,39 +37,39 @@ async fn switch(cluster: &Cluster, agent: SocketAddr, request: &str, to: &str) -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_request_sent_to_two_agents_is_one_switchover() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "twice", |cluster| cluster).await?;
-    let before = epoch(&scene.cluster).await?;
-    let to = scene.others[0].clone();
-    let address = |name: &str| scene.cluster.node(name).peer_address();
+    let fixture = Fixture::start(&lab, "twice", |cluster| cluster).await?;
+    let before = epoch(&fixture.cluster).await?;
+    let to = fixture.standbys[0].clone();
+    let address = |name: &str| fixture.cluster.node(name).peer_address();
     let (one, other) = tokio::join!(
-        switch(&scene.cluster, address(&scene.first), "the-same", &to),
-        switch(&scene.cluster, address(&scene.others[1]), "the-same", &to),
+        request_switchover(&fixture.cluster, address(&fixture.first_primary), "the-same", &to),
+        request_switchover(&fixture.cluster, address(&fixture.standbys[1]), "the-same", &to),
     );
     // Repeat the request after completion, as a client would after a lost response.
-    let later = switch(&scene.cluster, address(&to), "the-same", &to).await?;
-    for told in [one?, other?, later] {
-        let outcome = told.outcome.context("an outcome")?;
+    let later = request_switchover(&fixture.cluster, address(&to), "the-same", &to).await?;
+    for progress in [one?, other?, later] {
+        let outcome = progress.outcome.context("an outcome")?;
         ensure!(outcome.succeeded && outcome.to == to, "{outcome:?}");
     }
     ensure!(
-        epoch(&scene.cluster).await? == before + 1,
+        epoch(&fixture.cluster).await? == before + 1,
         "one switchover is one epoch"
     );
     ensure!(
-        scene.cluster.wait_for_primary(RECOVERY).await? == to,
+        fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == to,
         "{to} is not the primary"
     );
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_agent_takes_a_request_and_those_that_cannot_say_why() -> Result<()> {
+async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "orders").timing("lan-fast").build()?;
     cluster.start().await?;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
-    every_answer_is_json(&cluster).await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    check_json_output(&cluster).await?;
     let address = |cluster: &Cluster, name: &str| cluster.node(name).peer_address().to_string();
     for name in ["n1", "n2", "n3"] {
         // Two of the three are not the Raft leader.
@@ -90,7 +90,7 @@ async fn any_agent_takes_a_request_and_those_that_cannot_say_why() -> Result<()>
         .collect();
     cluster.node_mut(others[0]).power_off()?;
     let dead = address(&cluster, others[0]);
-    refused(
+    expect_failure(
         &cluster,
         &["--endpoint", &dead, "status"],
         4,
@@ -100,30 +100,30 @@ async fn any_agent_takes_a_request_and_those_that_cannot_say_why() -> Result<()>
     let both = format!("{dead},{}", address(&cluster, others[1]));
     cluster.pgctl_ok(&["--endpoint", &both, "status"]).await?;
     cluster.node_mut(&primary).power_off()?;
-    let left = address(&cluster, others[1]);
-    refused(
+    let survivor = address(&cluster, others[1]);
+    expect_failure(
         &cluster,
-        &["--endpoint", &left, "pause"],
+        &["--endpoint", &survivor, "pause"],
         1,
         &["Raft leader", "nothing was changed", "next: ", "majority"],
     )
     .await?;
-    let told = tell(&cluster, &["--endpoint", &left, "switchover", "--yes"]).await?;
+    let output = run_pgctl(&cluster, &["--endpoint", &survivor, "switchover", "--yes"]).await?;
     ensure!(
-        matches!(told.code, 1 | 3) && told.complaint.contains("next: "),
-        "a switchover in a minority: {told:?}"
+        matches!(output.code, 1 | 3) && output.stderr.contains("next: "),
+        "a switchover in a minority: {output:?}"
     );
     // Without a majority, the agent still shows its cached state and reports that writes are unavailable.
-    cluster.pgctl_ok(&["--endpoint", &left, "list"]).await?;
-    wait_until("status says that there are no writes", RECOVERY, || async {
-        let told = tell(&cluster, &["--endpoint", &left, "status", "--check"]).await?;
-        ensure!(told.code == 1, "{told:?}");
+    cluster.pgctl_ok(&["--endpoint", &survivor, "list"]).await?;
+    wait_until("status says that there are no writes", RECOVERY_TIMEOUT, || async {
+        let output = run_pgctl(&cluster, &["--endpoint", &survivor, "status", "--check"]).await?;
+        ensure!(output.code == 1, "{output:?}");
         Ok(())
     })
     .await
 }
 
-async fn every_answer_is_json(cluster: &Cluster) -> Result<()> {
+async fn check_json_output(cluster: &Cluster) -> Result<()> {
     for args in [
         &["list"][..],
         &["topology"],
@@ -150,49 +150,49 @@ async fn every_answer_is_json(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_that_may_lose_rows_is_done_only_when_that_is_accepted() -> Result<()> {
+async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     let lab = Lab::new()?;
-    let shape = |cluster: lab::ClusterBuilder| cluster.witnesses(2).timing("lan-fast");
-    let mut scene = Scene::start(&lab, "accept", shape).await?;
-    let (first, last, behind) = (
-        scene.first.clone(),
-        scene.others[0].clone(),
-        scene.others[1].clone(),
+    let configure = |cluster: lab::ClusterBuilder| cluster.witnesses(2).timing("lan-fast");
+    let mut fixture = Fixture::start(&lab, "accept", configure).await?;
+    let (first, current_standby, lagging) = (
+        fixture.first_primary.clone(),
+        fixture.standbys[0].clone(),
+        fixture.standbys[1].clone(),
     );
     // One standby fails, the clients keep writing with the other, and then the primary and that standby fail too.
-    let off = scene.cluster.node_mut(&behind).power_off()?;
-    scene.cluster.wait_in_sync(1, RECOVERY).await?;
-    scene.writer.wait_for_ack_after(off, RECOVERY).await?;
-    scene.writer.wait_for_acks(100, RECOVERY).await?;
-    wait_until("the cluster has noticed", RECOVERY, || async {
-        let shown = member(&scene.cluster, &behind).await?.context("it is a member")?;
-        ensure!(shown["state"] == "silent", "{shown}");
+    let off = fixture.cluster.node_mut(&lagging).power_off()?;
+    fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
+    fixture.writer.wait_for_ack_after(off, RECOVERY_TIMEOUT).await?;
+    fixture.writer.wait_for_acks(100, RECOVERY_TIMEOUT).await?;
+    wait_until("the cluster has noticed", RECOVERY_TIMEOUT, || async {
+        let member_status = member(&fixture.cluster, &lagging).await?.context("it is a member")?;
+        ensure!(member_status["state"] == "silent", "{member_status}");
         Ok(())
     })
     .await?;
-    refused(
-        &scene.cluster,
-        &["failover", "--to", &behind, "--accept-data-loss", "--yes"],
+    expect_failure(
+        &fixture.cluster,
+        &["failover", "--to", &lagging, "--accept-data-loss", "--yes"],
         1,
-        &[&behind, "next: ", "Start the node"],
+        &[&lagging, "next: ", "Start the node"],
     )
     .await?;
-    scene.cluster.node_mut(&first).power_off()?;
-    scene.cluster.node_mut(&last).power_off()?;
-    scene.cluster.node_mut(&behind).start().await?;
-    let preview = ["failover", "--to", &behind, "--preview"];
-    wait_until("the preview knows the target", RECOVERY, || async {
-        let risk = json(&scene.cluster, &preview).await?;
+    fixture.cluster.node_mut(&first).power_off()?;
+    fixture.cluster.node_mut(&current_standby).power_off()?;
+    fixture.cluster.node_mut(&lagging).start().await?;
+    let preview = ["failover", "--to", &lagging, "--preview"];
+    wait_until("the preview knows the target", RECOVERY_TIMEOUT, || async {
+        let risk = json(&fixture.cluster, &preview).await?;
         ensure!(risk["target_ready"] == true, "{risk}");
         ensure!(risk["acknowledged_is_safe"] == false, "{risk}");
         Ok(())
     })
     .await?;
-    let said = scene.cluster.pgctl_ok(&preview).await?;
-    ensure!(said.contains("at risk: "), "{said}");
-    refused(
-        &scene.cluster,
-        &["failover", "--to", &behind, "--yes"],
+    let preview_text = fixture.cluster.pgctl_ok(&preview).await?;
+    ensure!(preview_text.contains("at risk: "), "{preview_text}");
+    expect_failure(
+        &fixture.cluster,
+        &["failover", "--to", &lagging, "--yes"],
         1,
         &[
             "at risk: ",
@@ -203,18 +203,18 @@ async fn a_failover_that_may_lose_rows_is_done_only_when_that_is_accepted() -> R
     )
     .await?;
     ensure!(
-        scene.cluster.primary().await.is_err(),
+        fixture.cluster.primary().await.is_err(),
         "a rejected failover was executed"
     );
-    scene
+    fixture
         .cluster
-        .pgctl_ok(&["failover", "--to", &behind, "--accept-data-loss", "--yes"])
+        .pgctl_ok(&["failover", "--to", &lagging, "--accept-data-loss", "--yes"])
         .await?;
     ensure!(
-        scene.cluster.wait_for_primary(RECOVERY).await? == behind,
-        "{behind} is not the primary"
+        fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == lagging,
+        "{lagging} is not the primary"
     );
-    let history = json(&scene.cluster, &["history"]).await?;
+    let history = json(&fixture.cluster, &["history"]).await?;
     let newest = history
         .as_array()
         .and_then(|all| all.iter().max_by_key(|one| one["epoch"].as_u64()));
@@ -224,17 +224,17 @@ async fn a_failover_that_may_lose_rows_is_done_only_when_that_is_accepted() -> R
         "the history does not record the possible loss: {newest}"
     );
     // The other nodes rejoin on the new timeline, and their diverged data is preserved.
-    scene.cluster.node_mut(&first).start().await?;
-    scene.cluster.node_mut(&last).start().await?;
+    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&current_standby).start().await?;
     ensure!(
-        scene.cluster.wait_all_in_sync(RECOVERY).await? == behind,
-        "{behind} did not stay the primary"
+        fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == lagging,
+        "{lagging} did not stay the primary"
     );
-    let kept = crate::orders::events(&scene.cluster, "diverged-wal-kept").await?;
-    let aside = crate::orders::events(&scene.cluster, "data-set-aside").await?;
+    let kept = crate::cli_helpers::events(&fixture.cluster, "diverged-wal-kept").await?;
+    let set_aside_events = crate::cli_helpers::events(&fixture.cluster, "data-set-aside").await?;
     ensure!(
-        kept.len() + aside.len() >= 2,
-        "the diverged data of {first} and {last} was not preserved: {kept:?} {aside:?}"
+        kept.len() + set_aside_events.len() >= 2,
+        "the diverged data of {first} and {current_standby} was not preserved: {kept:?} {set_aside_events:?}"
     );
     Ok(())
 }

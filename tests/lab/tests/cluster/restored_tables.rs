@@ -1,7 +1,7 @@
 //! `restore --table` and `dump restore --table`: a table comes back with everything that belongs to it.
 
-use crate::archive::{Rescue, archived_up_to_now, place};
-use crate::scene::in_sync;
+use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::fixture::start_in_sync;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql};
 use serde_json::Value;
@@ -17,29 +17,29 @@ fn total(report: &Value) -> u64 {
 async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()> {
     let lab = Lab::new()?;
     let builder = Cluster::builder(&lab, "tables").data_nodes(1);
-    let mut cluster = builder.repository(&place(&lab)?).build()?;
-    let (primary, address) = in_sync(&mut cluster).await?;
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (primary, address) = start_in_sync(&mut cluster).await?;
     for database in ["shop", "empty"] {
         sql::query(address, &format!("CREATE DATABASE {database}")).await?;
     }
     let shop = async |text: &str| sql::query_in(address, "shop", text).await;
     shop(include_str!("restored_tables.sql")).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
     let dumps = cluster
         .pgctl_ok(&["dump", "create", "--database", "shop", "-o", "json"])
         .await?;
     let dumps: Value = serde_json::from_str(&dumps)?;
     let dump = dumps[0]["id"].as_str().context("no dump")?;
 
-    let rescue = Rescue::new(&lab, &cluster, "rescue").await?;
+    let rescue = RestoreHost::new(&lab, &cluster, "rescue").await?;
     let home = rescue
         .into
         .parent()
         .context("no directory")?
         .display()
         .to_string();
-    let (config, bin_dir) = (cluster.config_of("n1"), rescue.bin_dir.display().to_string());
+    let (config, bin_dir) = (cluster.config_path("n1"), rescue.bin_dir.display().to_string());
     let connection = |name: &str| {
         format!(
             "host={} port={} user=postgres dbname={name}",

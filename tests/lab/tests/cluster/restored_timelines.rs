@@ -1,7 +1,7 @@
 //! Restores give the rows of their target, whatever the timelines in the archive are.
 
-use crate::archive::{Rescue, archived_up_to_now, incarnations, place};
-use crate::scene::{RECOVERY, in_sync};
+use crate::archive::{RestoreHost, wait_until_archived, incarnations, create_repository_dir};
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::fs;
@@ -20,7 +20,7 @@ async fn add(address: SocketAddr, row: u32) -> Result<String> {
 }
 
 async fn expect_rows(address: SocketAddr, expected: &str) -> Result<()> {
-    let rows = wait_until("recovery has ended", RECOVERY, || async {
+    let rows = wait_until("recovery has ended", RECOVERY_TIMEOUT, || async {
         ensure!(
             sql::value(address, "SELECT pg_is_in_recovery()").await? == "f",
             "still in recovery"
@@ -44,12 +44,12 @@ async fn restore_in_place(cluster: &Cluster, target: &[&str], expected: &str) ->
     expect_rows(cluster.node("n1").pg_address()?, expected).await
 }
 
-async fn restore_into(rescue: &Rescue, target: &[&str], expected: &str) -> Result<()> {
+async fn restore_into(rescue: &RestoreHost, target: &[&str], expected: &str) -> Result<()> {
     rescue.restore(target)?;
     rescue.start().await?;
     expect_rows(rescue.address, expected)
         .await
-        .with_context(|| format!("{target:?}: {}", rescue.said()))?;
+        .with_context(|| format!("{target:?}: {}", rescue.log_tail()))?;
     rescue.stop()
 }
 
@@ -59,8 +59,8 @@ async fn repeated_restores_reach_abandoned_history_to_the_microsecond() -> Resul
     let builder = Cluster::builder(&lab, "again")
         .data_nodes(1)
         .parameter("track_commit_timestamp", "on");
-    let mut cluster = builder.repository(&place(&lab)?).build()?;
-    let (primary, address) = in_sync(&mut cluster).await?;
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (primary, address) = start_in_sync(&mut cluster).await?;
     sql::query(address, "CREATE TABLE t (a int)").await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
     let one = add(address, 1).await?;
@@ -75,14 +75,14 @@ async fn repeated_restores_reach_abandoned_history_to_the_microsecond() -> Resul
     .await?;
     let three = add(address, 3).await?;
     add(address, 4).await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
 
     restore_in_place(&cluster, &["--to-time", &one], "1").await?;
     let ten = add(address, 10).await?;
     add(address, 11).await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
 
-    let rescue = Rescue::new(&lab, &cluster, "rescue").await?;
+    let rescue = RestoreHost::new(&lab, &cluster, "rescue").await?;
     restore_into(&rescue, &["--to-time", &two], "1 2").await?;
     restore_into(&rescue, &["--to-name", "two"], "1 2").await?;
     for target in [["--to-lsn", &lsn], ["--to-xid", &xid]] {
@@ -101,7 +101,7 @@ async fn repeated_restores_reach_abandoned_history_to_the_microsecond() -> Resul
 
     restore_in_place(&cluster, &["--to-time", &three, "--exclusive"], "1 2").await?;
     add(address, 20).await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
     // The second restore abandoned a timeline that is not an ancestor of the current one.
     restore_in_place(&cluster, &["--to-time", &ten], "1 10").await
 }
@@ -109,19 +109,19 @@ async fn repeated_restores_reach_abandoned_history_to_the_microsecond() -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_restores_although_its_timelines_predate_the_archive() -> Result<()> {
     let lab = Lab::new()?;
-    let (repository, key) = (place(&lab)?, lab.dir().join("repository.key"));
+    let (repository, key) = (create_repository_dir(&lab)?, lab.dir().join("repository.key"));
     fs::write(&key, "0f".repeat(32))?;
     let builder = Cluster::builder(&lab, "late").data_nodes(1);
     let mut cluster = builder.encrypted_repository("far", &repository, &key).build()?;
-    let (primary, address) = in_sync(&mut cluster).await?;
+    let (primary, address) = start_in_sync(&mut cluster).await?;
     sql::query(address, "CREATE TABLE t AS SELECT 1 AS a").await?;
     for _ in 0..2 {
         cluster.pgctl_ok(&["restart", "--in-place", "--yes"]).await?;
-        cluster.wait_for_primary(RECOVERY).await?;
+        cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     }
     cluster.pgctl_ok(&["backup", "create"]).await?;
     sql::query(address, "INSERT INTO t VALUES (2)").await?;
-    archived_up_to_now(&cluster, &primary).await?;
+    wait_until_archived(&cluster, &primary).await?;
 
     let directory = incarnations(&repository)?
         .pop()
@@ -137,7 +137,7 @@ async fn a_backup_restores_although_its_timelines_predate_the_archive() -> Resul
         !histories.is_empty(),
         "the timeline has no ancestor with a history file"
     );
-    let rescue = Rescue::new(&lab, &cluster, "rescue").await?;
+    let rescue = RestoreHost::new(&lab, &cluster, "rescue").await?;
     for absent in [histories, vec![own]] {
         absent.iter().try_for_each(fs::remove_file)?;
         restore_into(&rescue, &[], "1 2").await?;

@@ -1,6 +1,6 @@
 //! Tests that interrupted schema changes finish with the same result as uninterrupted ones.
 
-use crate::scene::{RECOVERY, Scene};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, Mono, wait_until};
 use serde_json::Value;
@@ -56,77 +56,77 @@ pub(super) async fn value(client: &Client, sql: &str) -> Result<String> {
 }
 
 /// A cluster with test databases, and a migration script on disk.
-pub(super) struct Stage {
-    pub(super) scene: Scene,
+pub(super) struct RolloutFixture {
+    pub(super) fixture: Fixture,
     pub(super) script: PathBuf,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Stage {
-    pub(super) async fn set(lab: &Lab, name: &str, databases: &[&str], script: &str) -> Result<Stage> {
-        Stage::of(Cluster::builder(lab, name), databases, script).await
+impl RolloutFixture {
+    pub(super) async fn start(lab: &Lab, name: &str, databases: &[&str], script: &str) -> Result<RolloutFixture> {
+        RolloutFixture::from_builder(Cluster::builder(lab, name), databases, script).await
     }
 
-    pub(super) async fn set_for_failovers(
+    pub(super) async fn start_for_failovers(
         lab: &Lab,
         name: &str,
         databases: &[&str],
         script: &str,
-    ) -> Result<Stage> {
-        Stage::of(Cluster::builder(lab, name).timing("lan-fast"), databases, script).await
+    ) -> Result<RolloutFixture> {
+        RolloutFixture::from_builder(Cluster::builder(lab, name).timing("lan-fast"), databases, script).await
     }
 
-    async fn of(builder: ClusterBuilder, databases: &[&str], script: &str) -> Result<Stage> {
-        let scene = Scene::of(builder.rollout_role(OWNER).build()?).await?;
-        let address = scene.cluster.node(&scene.first).pg_address()?;
+    async fn from_builder(builder: ClusterBuilder, databases: &[&str], script: &str) -> Result<RolloutFixture> {
+        let fixture = Fixture::from_cluster(builder.rollout_role(OWNER).build()?).await?;
+        let address = fixture.cluster.node(&fixture.first_primary).pg_address()?;
         let admin = connect(address, "postgres", "postgres").await?;
         admin.batch_execute(&format!("CREATE ROLE {OWNER} LOGIN")).await?;
         for database in databases {
             admin
                 .batch_execute(&format!("CREATE DATABASE {database} OWNER {OWNER}"))
                 .await?;
-            let inside = connect(address, "postgres", database).await?;
-            inside.batch_execute("ALTER SCHEMA public OWNER TO app").await?;
+            let database_admin = connect(address, "postgres", database).await?;
+            database_admin.batch_execute("ALTER SCHEMA public OWNER TO app").await?;
             connect(address, OWNER, database)
                 .await?
                 .batch_execute(SETUP)
                 .await?;
         }
-        let folder = tempfile::tempdir()?;
-        let path = folder.path().join("change.sql");
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("change.sql");
         std::fs::write(&path, script)?;
-        Ok(Stage {
-            scene,
+        Ok(RolloutFixture {
+            fixture,
             script: path,
-            _folder: folder,
+            _dir: dir,
         })
     }
 
     pub(super) async fn primary(&self, database: &str) -> Result<Client> {
-        let primary = self.scene.cluster.wait_for_primary(RECOVERY).await?;
-        connect(self.scene.cluster.node(&primary).pg_address()?, OWNER, database).await
+        let primary = self.fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+        connect(self.fixture.cluster.node(&primary).pg_address()?, OWNER, database).await
     }
 
-    async fn apply(&self, database: &str, more: &[&str]) -> Result<()> {
+    async fn apply(&self, database: &str, extra_args: &[&str]) -> Result<()> {
         let script = self.script.display().to_string();
-        let mut words = vec!["ddl", "apply", "--yes", "--database", database];
-        words.extend(more);
-        words.push(&script);
-        self.scene.cluster.pgctl_ok(&words).await.map(drop)
+        let mut args = vec!["ddl", "apply", "--yes", "--database", database];
+        args.extend(extra_args);
+        args.push(&script);
+        self.fixture.cluster.pgctl_ok(&args).await.map(drop)
     }
 
     pub(super) async fn status(&self) -> Result<Value> {
-        let said = self
-            .scene
+        let output = self
+            .fixture
             .cluster
             .pgctl_ok(&["ddl", "status", "-o", "json"])
             .await?;
-        Ok(serde_json::from_str(&said)?)
+        Ok(serde_json::from_str(&output)?)
     }
 
     /// Waits until the rollout is in `phase`, and returns its status.
-    pub(super) async fn until(&self, phase: &str) -> Result<Value> {
-        wait_until(&format!("the rollout is {phase}"), 3 * RECOVERY, || async {
+    pub(super) async fn wait_for_phase(&self, phase: &str) -> Result<Value> {
+        wait_until(&format!("the rollout is {phase}"), 3 * RECOVERY_TIMEOUT, || async {
             let status = self.status().await?;
             ensure!(status["rollout"]["phase"] == phase, "{status}");
             Ok(status)
@@ -135,7 +135,7 @@ impl Stage {
     }
 
     /// Checks that the change was applied completely and exactly once.
-    async fn changed(&self, database: &str) -> Result<()> {
+    async fn verify_change(&self, database: &str) -> Result<()> {
         let client = self.primary(database).await?;
         for (what, sql, expected) in [
             (
@@ -172,92 +172,92 @@ impl Stage {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollout_ends_in_the_same_schema_when_the_primary_dies_in_an_index_build_and_in_a_backfill()
+async fn rollout_survives_failovers_during_index_build_and_backfill()
 -> Result<()> {
     let lab = Lab::new()?;
-    let mut stage = Stage::set_for_failovers(&lab, "rollout", &["straight", "broken"], CHANGE).await?;
-    stage.apply("straight", &[]).await?;
-    let straight = stage.until("done").await?;
-    stage.changed("straight").await?;
+    let mut rollout_fixture = RolloutFixture::start_for_failovers(&lab, "rollout", &["straight", "broken"], CHANGE).await?;
+    rollout_fixture.apply("straight", &[]).await?;
+    let uninterrupted = rollout_fixture.wait_for_phase("done").await?;
+    rollout_fixture.verify_change("straight").await?;
 
     // A concurrent index build waits for all older snapshots, so this transaction holds it at that point.
-    let first = stage.scene.first.clone();
-    let address = stage.scene.cluster.node(&first).pg_address()?;
+    let first = rollout_fixture.fixture.first_primary.clone();
+    let address = rollout_fixture.fixture.cluster.node(&first).pg_address()?;
     let old = connect(address, OWNER, "broken").await?;
     old.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM parts")
         .await?;
-    stage.apply("broken", &["--detach", "--batch-ms", "100"]).await?;
+    rollout_fixture.apply("broken", &["--detach", "--batch-ms", "100"]).await?;
     let watcher = connect(address, OWNER, "broken").await?;
-    wait_until("the index is being built", RECOVERY, || async {
+    wait_until("the index is being built", RECOVERY_TIMEOUT, || async {
         let invalid = value(&watcher, "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await?;
         ensure!(invalid == "1", "{invalid}");
         Ok(())
     })
     .await?;
-    let off = stage.scene.cluster.node_mut(&first).power_off()?;
+    let off = rollout_fixture.fixture.cluster.node_mut(&first).power_off()?;
     drop((old, watcher));
-    let second = stage.scene.writable_after(off).await?;
+    let second = rollout_fixture.fixture.writable_after(off).await?;
     ensure!(second != first, "a node without power cannot be the primary");
-    stage.scene.cluster.node_mut(&first).start().await?;
+    rollout_fixture.fixture.cluster.node_mut(&first).start().await?;
 
     // The second primary dies during the backfill.
-    let address = stage.scene.cluster.node(&second).pg_address()?;
+    let address = rollout_fixture.fixture.cluster.node(&second).pg_address()?;
     let watcher = connect(address, OWNER, "broken").await?;
-    wait_until("rows are being changed", RECOVERY, || async {
-        let changed = value(&watcher, "SELECT count(*) FROM orders WHERE touched > 0").await?;
-        ensure!(changed != "0", "none is");
+    wait_until("rows are being changed", RECOVERY_TIMEOUT, || async {
+        let updated_rows = value(&watcher, "SELECT count(*) FROM orders WHERE touched > 0").await?;
+        ensure!(updated_rows != "0", "none is");
         Ok(())
     })
     .await?;
     let off = Mono::now();
-    stage
-        .scene
+    rollout_fixture
+        .fixture
         .cluster
         .node(&second)
         .signal_postmaster(nix::sys::signal::Signal::SIGKILL)?;
     drop(watcher);
-    stage.scene.writable_after(off).await?;
+    rollout_fixture.fixture.writable_after(off).await?;
 
-    let broken = stage.until("done").await?;
-    stage.changed("broken").await?;
+    let interrupted = rollout_fixture.wait_for_phase("done").await?;
+    rollout_fixture.verify_change("broken").await?;
     let fingerprint = |status: &Value| status["rollout"]["fingerprint"].as_str().map(str::to_owned);
     ensure!(
-        fingerprint(&broken).is_some() && fingerprint(&broken) == fingerprint(&straight),
-        "the schemas differ: {broken} and {straight}"
+        fingerprint(&interrupted).is_some() && fingerprint(&interrupted) == fingerprint(&uninterrupted),
+        "the schemas differ: {interrupted} and {uninterrupted}"
     );
-    stage.scene.end().await?;
+    rollout_fixture.fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollout_does_not_queue_behind_a_long_reader_and_can_be_paused_failed_aborted_and_undone()
+async fn rollout_yields_to_reader_and_supports_pause_abort_undo()
 -> Result<()> {
     let lab = Lab::new()?;
-    let stage = Stage::set(
+    let rollout_fixture = RolloutFixture::start(
         &lab,
         "orders",
         &["app"],
         "ALTER TABLE orders ADD COLUMN a int;\nCREATE UNIQUE INDEX CONCURRENTLY u ON orders (customer);\n",
     )
     .await?;
-    let reader = stage.primary("app").await?;
+    let reader = rollout_fixture.primary("app").await?;
     reader.batch_execute("BEGIN; SELECT count(*) FROM orders").await?;
-    stage.apply("app", &["--detach"]).await?;
-    wait_until("the rollout waits for the reader's lock", RECOVERY, || async {
-        let status = stage.status().await?;
+    rollout_fixture.apply("app", &["--detach"]).await?;
+    wait_until("the rollout waits for the reader's lock", RECOVERY_TIMEOUT, || async {
+        let status = rollout_fixture.status().await?;
         ensure!(status["live"]["doing"] == "waiting-for-lock", "{status}");
         Ok(())
     })
     .await?;
     // Other sessions are not queued behind the rollout.
-    let other = stage.primary("app").await?;
+    let other = rollout_fixture.primary("app").await?;
     value(&other, "SET lock_timeout = 1; SELECT count(*) FROM orders").await?;
-    stage.scene.cluster.pgctl_ok(&["ddl", "pause"]).await?;
-    stage.until("paused").await?;
+    rollout_fixture.fixture.cluster.pgctl_ok(&["ddl", "pause"]).await?;
+    rollout_fixture.wait_for_phase("paused").await?;
     reader.batch_execute("COMMIT").await?;
-    stage.scene.cluster.pgctl_ok(&["ddl", "resume"]).await?;
+    rollout_fixture.fixture.cluster.pgctl_ok(&["ddl", "resume"]).await?;
     // The customers are not unique, so the index build fails. The invalid index must be dropped.
-    let failed = stage.until("failed").await?;
+    let failed = rollout_fixture.wait_for_phase("failed").await?;
     ensure!(
         failed["rollout"]["message"]
             .as_str()
@@ -267,29 +267,29 @@ async fn a_rollout_does_not_queue_behind_a_long_reader_and_can_be_paused_failed_
     ensure!(failed["rollout"]["steps"][0]["state"] == "done", "{failed}");
     let invalid = value(&other, "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await?;
     ensure!(invalid == "0", "an invalid index was left behind");
-    stage
-        .scene
+    rollout_fixture
+        .fixture
         .cluster
         .pgctl_ok(&["ddl", "abort", "--undo", "--yes"])
         .await?;
-    stage.until("aborted").await?;
+    rollout_fixture.wait_for_phase("aborted").await?;
     let columns = "SELECT count(*) FROM pg_attribute WHERE attrelid = 'orders'::regclass AND attname = 'a'";
     ensure!(value(&other, columns).await? == "0", "the column is still there");
-    stage.scene.end().await?;
+    rollout_fixture.fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left() -> Result<()> {
+async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
     let lab = Lab::new()?;
     let change = "ALTER TABLE orders ALTER COLUMN amount TYPE bigint;\nALTER TABLE orders ADD COLUMN c int;\n\
                   CREATE INDEX ON orders (c);\nDO $$ BEGIN EXECUTE 'ALTER TABLE orders ADD CHECK (amount > 1)'; END $$;\n\
                   ALTER TABLE nowhere ADD COLUMN c int;\n";
-    let stage = Stage::set(&lab, "plan", &["app"], change).await?;
-    let client = stage.primary("app").await?;
-    let script = stage.script.display().to_string();
-    let words = ["ddl", "plan", "--database", "app", "-o", "json", &script];
-    let plan: Value = serde_json::from_str(&stage.scene.cluster.pgctl_ok(&words).await?)?;
+    let rollout_fixture = RolloutFixture::start(&lab, "plan", &["app"], change).await?;
+    let client = rollout_fixture.primary("app").await?;
+    let script = rollout_fixture.script.display().to_string();
+    let args = ["ddl", "plan", "--database", "app", "-o", "json", &script];
+    let plan: Value = serde_json::from_str(&rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
     let steps = plan["steps"].as_array().context("steps")?;
     ensure!(steps.len() == 5, "{plan}");
     ensure!(
@@ -317,8 +317,8 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
             .is_some_and(|text| text.contains("nowhere")),
         "{plan}"
     );
-    let text = stage
-        .scene
+    let text = rollout_fixture
+        .fixture
         .cluster
         .pgctl_ok(&["ddl", "plan", "--database", "app", &script])
         .await?;
@@ -341,7 +341,7 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
         .await;
     ensure!(failed.is_err(), "customers are not unique");
     client.batch_execute("DELETE FROM orders WHERE id > 100").await?;
-    let reader = stage.primary("app").await?;
+    let reader = rollout_fixture.primary("app").await?;
     reader
         .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM parts")
         .await?;
@@ -355,9 +355,9 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
         .await;
     ensure!(detached.is_err(), "the detach should be blocked by a reader");
     reader.batch_execute("COMMIT").await?;
-    let words = ["ddl", "janitor", "--database", "app", "-o", "json"];
-    let kinds = |said: String| -> Result<Vec<String>> {
-        let reply: Value = serde_json::from_str(&said)?;
+    let args = ["ddl", "janitor", "--database", "app", "-o", "json"];
+    let kinds = |output: String| -> Result<Vec<String>> {
+        let reply: Value = serde_json::from_str(&output)?;
         let leftovers = reply["leftovers"].as_array().context("leftovers")?.clone();
         Ok(leftovers
             .iter()
@@ -365,8 +365,8 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
             .collect())
     };
     // The request may go to a standby, which lags slightly.
-    wait_until("the leftovers are found", RECOVERY, || async {
-        let found = kinds(stage.scene.cluster.pgctl_ok(&words).await?)?;
+    wait_until("the leftovers are found", RECOVERY_TIMEOUT, || async {
+        let found = kinds(rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
         ensure!(
             found
                 == [
@@ -382,63 +382,63 @@ async fn a_plan_is_tried_on_an_empty_copy_and_the_janitor_mends_what_others_left
         Ok(())
     })
     .await?;
-    let repaired = stage
-        .scene
+    let repaired = rollout_fixture
+        .fixture
         .cluster
-        .pgctl_ok(&[words.as_slice(), &["--repair", "--yes"]].concat())
+        .pgctl_ok(&[args.as_slice(), &["--repair", "--yes"]].concat())
         .await?;
     ensure!(!repaired.contains("not repaired"), "{repaired}");
     // Only an operator can decide whether the remaining objects are still needed.
-    wait_until("nothing else is left behind", RECOVERY, || async {
-        let found = kinds(stage.scene.cluster.pgctl_ok(&words).await?)?;
+    wait_until("nothing else is left behind", RECOVERY_TIMEOUT, || async {
+        let found = kinds(rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
         ensure!(found == ["orphaned-trigger", "shadow-column"], "{found:?}");
         Ok(())
     })
     .await?;
-    stage.scene.end().await?;
+    rollout_fixture.fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollout_ends_in_the_same_schema_however_often_the_agent_of_the_primary_is_killed() -> Result<()> {
+async fn rollout_survives_repeated_agent_kills() -> Result<()> {
     let lab = Lab::new()?;
-    let mut stage = Stage::of(
+    let mut rollout_fixture = RolloutFixture::from_builder(
         Cluster::builder(&lab, "agents").timing("wan"),
         &["straight", "broken"],
         CHANGE,
     )
     .await?;
     for database in ["straight", "broken"] {
-        let server = stage.scene.cluster.node(&stage.scene.first).pg_address()?;
+        let server = rollout_fixture.fixture.cluster.node(&rollout_fixture.fixture.first_primary).pg_address()?;
         let client = connect(server, OWNER, database).await?;
         client.batch_execute("DELETE FROM orders WHERE id > 1500").await?;
     }
-    stage.apply("straight", &[]).await?;
-    let straight = stage.until("done").await?;
-    let cluster = &stage.scene.cluster;
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    rollout_fixture.apply("straight", &[]).await?;
+    let uninterrupted = rollout_fixture.wait_for_phase("done").await?;
+    let cluster = &rollout_fixture.fixture.cluster;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let mut failpoint = "rollout-step-executed";
     cluster.node(&primary).arm_failpoint(failpoint)?;
-    stage.apply("broken", &["--detach", "--batch-ms", "100"]).await?;
+    rollout_fixture.apply("broken", &["--detach", "--batch-ms", "100"]).await?;
     // Twice per step: before and after the step is recorded as done.
     for next in ["rollout-step-recorded", "rollout-step-executed"].repeat(3) {
-        let node = stage.scene.cluster.node_mut(&primary);
+        let node = rollout_fixture.fixture.cluster.node_mut(&primary);
         node.wait_for_failpoint(failpoint).await?;
         failpoint = next;
         node.arm_failpoint(failpoint)?;
         node.start().await?;
     }
-    let node = stage.scene.cluster.node_mut(&primary);
+    let node = rollout_fixture.fixture.cluster.node_mut(&primary);
     node.wait_for_failpoint(failpoint).await?;
     // The last time, another node takes over.
-    stage.scene.cluster.wait_for_primary(RECOVERY).await?;
-    stage.scene.cluster.start().await?;
-    let broken = stage.until("done").await?;
-    stage.changed("broken").await?;
+    rollout_fixture.fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    rollout_fixture.fixture.cluster.start().await?;
+    let interrupted = rollout_fixture.wait_for_phase("done").await?;
+    rollout_fixture.verify_change("broken").await?;
     ensure!(
-        broken["rollout"]["fingerprint"] == straight["rollout"]["fingerprint"],
-        "the schemas differ: {broken} and {straight}"
+        interrupted["rollout"]["fingerprint"] == uninterrupted["rollout"]["fingerprint"],
+        "the schemas differ: {interrupted} and {uninterrupted}"
     );
-    stage.scene.end().await?;
+    rollout_fixture.fixture.finish().await?;
     Ok(())
 }

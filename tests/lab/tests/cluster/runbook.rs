@@ -1,9 +1,9 @@
 //! Runs the commands in `docs/upgrade.md` in order, as a user would.
 
-use crate::scene::{RECOVERY, Scene};
-use crate::upgrade_rig::{
-    clients_know, is_replaced, new_servers, two_versions, until_phase, wal_has_a_disk, wal_on_its_disk,
-    writable,
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::upgrade_fixture::{
+    switch_writer, ensure_replaced, new_servers, two_versions, wait_for_phase, use_separate_wal_dirs, wal_dir_counts,
+    writable_server,
 };
 use anyhow::{Result, ensure};
 use lab::{Cluster, Lab, Mono, binaries, sql, verify, wait_until};
@@ -41,51 +41,51 @@ const RELEASED: [&str; 9] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgrade_comes_off_as_it_is_written() -> Result<()> {
-    let usual = commands()
+async fn documented_upgrade_commands_work() -> Result<()> {
+    let default_method = commands()
         .take_while(|line| !line.contains(PG_UPGRADE))
         .filter(|line| !line.contains(COPY_FILES));
     let lab = Lab::with_hosts()?;
-    let mut scene = old_version(&lab, "typed").await?;
-    let first = scene.cluster.node(&scene.first).pg_address()?;
+    let mut fixture = start_old_cluster(&lab, "typed").await?;
+    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
 
     // The clients keep their libpq host list.
-    type_in(&mut scene, usual, "following").await?;
-    is_replaced(&scene).await?;
-    let wal = wal_on_its_disk(&scene.cluster)?;
+    run_commands(&mut fixture, default_method, "following").await?;
+    ensure_replaced(&fixture).await?;
+    let wal = wal_dir_counts(&fixture.cluster)?;
     ensure!(wal == [2, 2], "of the old version and of the new one: {wal:?}");
-    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
-    let last = writable(&scene.cluster.pg_addresses()).await?;
-    let verdict = verify(last, &scene.writer.stop().await).await?;
+    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    let last = writable_server(&fixture.cluster.pg_addresses()).await?;
+    let verdict = verify(last, &fixture.writer.stop().await).await?;
     ensure!(verdict.is_clean(), "{verdict:?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_released_runbook_ends_on_the_new_ports_and_keeps_the_old_ones() -> Result<()> {
+async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     let lab = Lab::with_hosts()?;
-    let mut scene = old_version(&lab, "copied").await?;
-    let olds = scene.cluster.pg_addresses();
-    let news = new_servers(&olds);
-    let all = [olds.clone(), news.clone()].concat();
-    let first = scene.cluster.node(&scene.first).pg_address()?;
+    let mut fixture = start_old_cluster(&lab, "copied").await?;
+    let old_servers = fixture.cluster.pg_addresses();
+    let new_addresses = new_servers(&old_servers);
+    let all = [old_servers.clone(), new_addresses.clone()].concat();
+    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
-    clients_know(&mut scene, &all).await?;
+    switch_writer(&mut fixture, &all).await?;
 
-    type_in(&mut scene, RELEASED.into_iter(), "following").await?;
-    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
-    let last = writable(&all).await?;
-    ensure!(news.contains(&last), "clients are at {last}");
-    let list = ["--endpoint", &beside(&scene), "list"];
-    wait_until("the new cluster is whole", RECOVERY, || async {
-        let list = scene.cluster.pgctl_ok(&list).await?;
+    run_commands(&mut fixture, RELEASED.into_iter(), "following").await?;
+    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    let last = writable_server(&all).await?;
+    ensure!(new_addresses.contains(&last), "clients are at {last}");
+    let list = ["--endpoint", &new_agent_endpoint(&fixture), "list"];
+    wait_until("the new cluster is whole", RECOVERY_TIMEOUT, || async {
+        let list = fixture.cluster.pgctl_ok(&list).await?;
         ensure!(list.contains("streaming"), "{list}");
         Ok(())
     })
     .await?;
-    ensure!(writable(&olds).await? == last, "the old ports are not forwarded");
-    let history = scene.writer.stop().await;
+    ensure!(writable_server(&old_servers).await? == last, "the old ports are not forwarded");
+    let history = fixture.writer.stop().await;
     let verdict = verify(last, &history).await?;
     ensure!(
         verdict.lost.is_empty() && verdict.duplicates.is_empty(),
@@ -95,19 +95,19 @@ async fn the_released_runbook_ends_on_the_new_ports_and_keeps_the_old_ones() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pg_upgrade_comes_off_as_it_is_written() -> Result<()> {
-    let other_way = commands().skip_while(|line| !line.contains(PG_UPGRADE));
+async fn documented_pg_upgrade_commands_work() -> Result<()> {
+    let pg_upgrade_method = commands().skip_while(|line| !line.contains(PG_UPGRADE));
     let lab = Lab::with_hosts()?;
-    let mut scene = old_version(&lab, "stopped").await?;
-    let olds = scene.cluster.pg_addresses();
-    clients_know(&mut scene, &[olds.clone(), new_servers(&olds)].concat()).await?;
+    let mut fixture = start_old_cluster(&lab, "stopped").await?;
+    let old_servers = fixture.cluster.pg_addresses();
+    switch_writer(&mut fixture, &[old_servers.clone(), new_servers(&old_servers)].concat()).await?;
 
-    type_in(&mut scene, other_way, "ready").await?;
+    run_commands(&mut fixture, pg_upgrade_method, "ready").await?;
     // The last command was the rollback.
-    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
-    writable(&olds).await?;
-    wait_until("nothing is left of the new version's WAL", RECOVERY, || async {
-        let mut wal = wal_on_its_disk(&scene.cluster)?;
+    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    writable_server(&old_servers).await?;
+    wait_until("nothing is left of the new version's WAL", RECOVERY_TIMEOUT, || async {
+        let mut wal = wal_dir_counts(&fixture.cluster)?;
         wal.sort_unstable();
         // One node's files were shared with the new version, so its data is set aside and it is reinitialized.
         ensure!(wal == [1, 2], "{wal:?}");
@@ -116,7 +116,7 @@ async fn pg_upgrade_comes_off_as_it_is_written() -> Result<()> {
     .await
 }
 
-async fn old_version(lab: &Lab, name: &str) -> Result<Scene> {
+async fn start_old_cluster(lab: &Lab, name: &str) -> Result<Fixture> {
     let (old, _) = &two_versions()?;
     let mut cluster = Cluster::builder(lab, name)
         .timing("default")
@@ -125,83 +125,83 @@ async fn old_version(lab: &Lab, name: &str) -> Result<Scene> {
         .witnesses(1)
         .parameter("wal_level", "logical")
         .build()?;
-    wal_has_a_disk(lab, &mut cluster)?;
-    Scene::of(cluster).await
+    use_separate_wal_dirs(lab, &mut cluster)?;
+    Fixture::from_cluster(cluster).await
 }
 
 /// Runs each command and waits for its documented effect. `ready` is the phase in which a cutover is possible.
-async fn type_in(scene: &mut Scene, lines: impl Iterator<Item = &'static str>, ready: &str) -> Result<()> {
+async fn run_commands(fixture: &mut Fixture, lines: impl Iterator<Item = &'static str>, ready: &str) -> Result<()> {
     let (_, new) = &two_versions()?;
     let (to, bin_dir) = (
         binaries::major_version(new).to_string(),
         new.display().to_string(),
     );
-    let mut typed = 0;
+    let mut command_count = 0;
     for line in lines {
-        typed += 1;
-        let words = line.replace("18", &to).replace("10.0.0.1:7433", &beside(scene));
-        let mut words: Vec<&str> = words.split(' ').collect();
-        let program = words.remove(0);
+        command_count += 1;
+        let args = line.replace("18", &to).replace("10.0.0.1:7433", &new_agent_endpoint(fixture));
+        let mut args: Vec<&str> = args.split(' ').collect();
+        let program = args.remove(0);
         eprintln!("{line}");
-        match (program, words.as_slice()) {
-            ("pgctl", ["upgrade", order, ..]) => {
-                let order = *order;
-                if ["plan", "start"].contains(&order) {
+        match (program, args.as_slice()) {
+            ("pgctl", ["upgrade", subcommand, ..]) => {
+                let subcommand = *subcommand;
+                if ["plan", "start"].contains(&subcommand) {
                     // With Debian's packages, this option is unnecessary.
-                    words.extend(["--bin-dir", &bin_dir]);
+                    args.extend(["--bin-dir", &bin_dir]);
                 }
-                if order != "plan" && order != "status" && order != "compare" {
-                    words.push("--yes");
+                if subcommand != "plan" && subcommand != "status" && subcommand != "compare" {
+                    args.push("--yes");
                 }
-                if order == "finish" {
-                    take(scene, &["upgrade", "cutover", "--yes"]).await?;
-                    until_phase(scene, "switched").await?;
+                if subcommand == "finish" {
+                    run_pgctl(fixture, &["upgrade", "cutover", "--yes"]).await?;
+                    wait_for_phase(fixture, "switched").await?;
                 }
-                take(scene, &words).await?;
-                match order {
+                run_pgctl(fixture, &args).await?;
+                match subcommand {
                     // This rollback discards the new cluster and the writes made there.
-                    "rollback" if words.contains(&"--accept-data-loss") => {}
-                    "start" | "rollback" => until_phase(scene, ready).await?,
-                    "cutover" => until_phase(scene, "switched").await?,
+                    "rollback" if args.contains(&"--accept-data-loss") => {}
+                    "start" | "rollback" => wait_for_phase(fixture, ready).await?,
+                    "cutover" => wait_for_phase(fixture, "switched").await?,
                     _ => {}
                 }
             }
-            ("pgctl", words) => take(scene, words).await?,
+            ("pgctl", args) => run_pgctl(fixture, args).await?,
             ("cp", _) => {
-                for name in scene.cluster.names() {
-                    let node = scene.cluster.node_mut(&name);
+                for name in fixture.cluster.names() {
+                    let node = fixture.cluster.node_mut(&name);
                     let state_dir = node.config.node.state_dir.clone();
                     node.config_file = Some(state_dir.join(&to).join("node.toml"));
                 }
             }
-            ("systemctl", ["restart", "pgctl-agent"]) => restart(scene).await?,
+            ("systemctl", ["restart", "pgctl-agent"]) => restart(fixture).await?,
             _ => anyhow::bail!("nobody knows how to do this: {line}"),
         }
     }
-    ensure!(typed > 3, "the page has only {typed} commands");
+    ensure!(command_count > 3, "the page has only {command_count} commands");
     Ok(())
 }
 
 /// Returns the address of an agent of the new cluster.
-fn beside(scene: &Scene) -> String {
-    let old = scene.cluster.nodes()[0].peer_address();
+fn new_agent_endpoint(fixture: &Fixture) -> String {
+    let old = fixture.cluster.nodes()[0].peer_address();
     SocketAddr::new(old.ip(), old.port() + 1).to_string()
 }
 
-async fn take(scene: &Scene, words: &[&str]) -> Result<()> {
-    scene.cluster.pgctl_ok(words).await.map(drop)
+async fn run_pgctl(fixture: &Fixture, args: &[&str]) -> Result<()> {
+    fixture.cluster.pgctl_ok(args).await.map(drop)
 }
 
 /// Restarts the agents one at a time.
-async fn restart(scene: &mut Scene) -> Result<()> {
-    for name in scene.cluster.names() {
-        let node = scene.cluster.node_mut(&name);
+async fn restart(fixture: &mut Fixture) -> Result<()> {
+    for name in fixture.cluster.names() {
+        let node = fixture.cluster.node_mut(&name);
         node.signal_agent(Signal::SIGTERM)?;
         if let Some(agent) = node.agent() {
             agent.wait().await?;
         }
-        scene.cluster.node_mut(&name).start().await?;
-        scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
+        fixture.cluster.node_mut(&name).start().await?;
+        fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Tests authentication and authorization on the agents' port, and enabling them on a running cluster.
 
-use crate::access::nobody_gets_more_than_their_role;
-use crate::scene::{RECOVERY, Scene};
+use crate::access::check_role_permissions;
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, new_secret, security, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -12,34 +12,34 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 /// Runs `pgctl` with `secret` as its credential, or with none. Returns the exit code and the combined output.
-async fn pgctl(cluster: &mut Cluster, secret: Option<&Path>, args: &[&str]) -> Result<(i32, String)> {
-    let own = std::mem::replace(&mut cluster.secret, secret.map(Path::to_owned));
-    let done = cluster.pgctl(args).await;
-    cluster.secret = own;
+async fn pgctl_as(cluster: &mut Cluster, secret: Option<&Path>, args: &[&str]) -> Result<(i32, String)> {
+    let saved_secret = std::mem::replace(&mut cluster.secret, secret.map(Path::to_owned));
+    let result = cluster.pgctl(args).await;
+    cluster.secret = saved_secret;
     let Output {
         status,
         stdout,
         stderr,
-    } = done?;
-    let said = [stdout, stderr].concat();
+    } = result?;
+    let output = [stdout, stderr].concat();
     Ok((
         status.code().context("an exit code")?,
-        String::from_utf8_lossy(&said).into_owned(),
+        String::from_utf8_lossy(&output).into_owned(),
     ))
 }
 
-async fn access(cluster: &Cluster, role: &str) -> Result<PathBuf> {
+async fn grant_credential(cluster: &Cluster, role: &str) -> Result<PathBuf> {
     let file = cluster.lab().dir().join(format!("{role}.access"));
-    let access = cluster
+    let credential = cluster
         .pgctl_ok(&["access", "grant", "ann", "--role", role, "--for", "1h"])
         .await?;
-    std::fs::write(&file, access)?;
+    std::fs::write(&file, credential)?;
     Ok(file)
 }
 
 /// Waits until `pgctl status` does or does not warn about open ports. It relies on agent reports, which can be stale.
-async fn tells_of_open_ports(cluster: &Cluster, expected: bool) -> Result<()> {
-    wait_until("the status shows the expected open ports", RECOVERY, || async {
+async fn wait_for_open_ports_warning(cluster: &Cluster, expected: bool) -> Result<()> {
+    wait_until("the status shows the expected open ports", RECOVERY_TIMEOUT, || async {
         let status = cluster.pgctl_ok(&["status"]).await?;
         ensure!(status.contains("open ports") == expected, "{status}");
         Ok(())
@@ -48,7 +48,7 @@ async fn tells_of_open_ports(cluster: &Cluster, expected: bool) -> Result<()> {
 }
 
 /// Checks that the audit log names who made each request, and that a revocation takes effect on every node.
-async fn taken_back(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
+async fn check_audit_log_and_revocation(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", "failover_pause_ms=29000"])
         .await?;
@@ -65,36 +65,36 @@ async fn taken_back(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
     ensure!(list.contains("ann") && !list.contains("operator"), "{list}");
     for node in ["n1", "n2", "n3"] {
         let peer = cluster.node(node).peer_address().to_string();
-        wait_until("the credential is rejected", RECOVERY, || async {
-            let shown = viewer.to_str().context("a path")?;
-            let asked = cluster
-                .pgctl(&["--secret-file", shown, "-e", &peer, "list"])
+        wait_until("the credential is rejected", RECOVERY_TIMEOUT, || async {
+            let credential = viewer.to_str().context("a path")?;
+            let result = cluster
+                .pgctl(&["--secret-file", credential, "-e", &peer, "list"])
                 .await?;
-            let said = String::from_utf8_lossy(&asked.stderr).into_owned();
+            let output = String::from_utf8_lossy(&result.stderr).into_owned();
             ensure!(
-                asked.status.code() == Some(1) && said.contains("was revoked"),
-                "{node}: {said}"
+                result.status.code() == Some(1) && output.contains("was revoked"),
+                "{node}: {output}"
             );
             Ok(())
         })
         .await?;
     }
     let secret = cluster.secret.clone();
-    let (code, said) = pgctl(cluster, secret.as_deref(), &["access", "revoke", "bert"]).await?;
-    ensure!(code == 0 && said.contains("no current credential"), "{said}");
-    invited(cluster).await?;
-    let again = access(cluster, "viewer").await?;
-    let (code, said) = pgctl(cluster, Some(&again), &["list"]).await?;
-    ensure!(code == 0, "{said}");
+    let (code, output) = pgctl_as(cluster, secret.as_deref(), &["access", "revoke", "bert"]).await?;
+    ensure!(code == 0 && output.contains("no current credential"), "{output}");
+    check_invitation(cluster).await?;
+    let again = grant_credential(cluster, "viewer").await?;
+    let (code, output) = pgctl_as(cluster, Some(&again), &["list"]).await?;
+    ensure!(code == 0, "{output}");
     Ok(())
 }
 
 /// Checks that the servers get certificates automatically, and that standbys and clients verify them.
-async fn known_by_their_certificates(cluster: &Cluster) -> Result<()> {
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+async fn check_server_certificates(cluster: &Cluster) -> Result<()> {
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let address = cluster.node(&primary).pg_address()?;
     let encrypted = "SELECT count(*) FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) WHERE ssl";
-    wait_until("standbys stream encrypted", RECOVERY, || async {
+    wait_until("standbys stream encrypted", RECOVERY_TIMEOUT, || async {
         let found = sql::value(address, encrypted).await?;
         ensure!(found == "2", "{found} of 2");
         Ok(())
@@ -107,22 +107,22 @@ async fn known_by_their_certificates(cluster: &Cluster) -> Result<()> {
         .await?;
     ensure!(dsn.contains("sslmode=verify-full"), "{dsn}");
     let psql = binaries::newest_postgres()?.join("psql");
-    let ask = |dsn: &str| {
-        let asked = std::process::Command::new(&psql)
+    let run_psql = |dsn: &str| {
+        let result = std::process::Command::new(&psql)
             .args([
                 dsn.trim(),
                 "-XAtc",
                 "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()",
             ])
             .output();
-        asked.map(|done| {
-            String::from_utf8_lossy(&[done.stdout, done.stderr].concat())
+        result.map(|result| {
+            String::from_utf8_lossy(&[result.stdout, result.stderr].concat())
                 .trim()
                 .to_owned()
         })
     };
-    let said = ask(&dsn)?;
-    ensure!(said == "t", "psql: {said}");
+    let output = run_psql(&dsn)?;
+    ensure!(output == "t", "psql: {output}");
     // pgctl's own client accepts the same connection string. Both clients reject another cluster's certificates.
     cluster
         .pgctl_ok(&["doctor", dsn.trim(), "--threshold", "danger"])
@@ -138,9 +138,9 @@ async fn known_by_their_certificates(cluster: &Cluster) -> Result<()> {
         ensure!(audit.matches(id).count() == count, "{id}: {audit}");
     }
     let other = new_secret(cluster.lab(), "stranger")?;
-    std::fs::write(&file, trust::authorities_of_servers(&other)?)?;
-    let said = ask(&dsn)?;
-    ensure!(said.contains("certificate verify failed"), "psql: {said}");
+    std::fs::write(&file, trust::server_ca_pem(&other)?)?;
+    let output = run_psql(&dsn)?;
+    ensure!(output.contains("certificate verify failed"), "psql: {output}");
     let refused = cluster
         .pgctl(&["doctor", dsn.trim(), "--threshold", "danger"])
         .await?;
@@ -149,51 +149,51 @@ async fn known_by_their_certificates(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that an invitation can fetch the secret exactly once, and grants nothing else.
-async fn invited(cluster: &mut Cluster) -> Result<()> {
+async fn check_invitation(cluster: &mut Cluster) -> Result<()> {
     let invitation = cluster.lab().dir().join("n4.invitation");
     std::fs::write(&invitation, cluster.pgctl_ok(&["access", "invite", "n4"]).await?)?;
     let path = invitation.to_str().context("a path")?;
-    let (code, said) = pgctl(cluster, Some(&invitation), &["list"]).await?;
-    ensure!(code == 1 && said.contains("requires role \"viewer\""), "{said}");
+    let (code, output) = pgctl_as(cluster, Some(&invitation), &["list"]).await?;
+    ensure!(code == 1 && output.contains("requires role \"viewer\""), "{output}");
     let secret = std::fs::read_to_string(cluster.secret.as_ref().context("it is closed")?)?;
     let fetched = cluster.pgctl_ok(&["secret", "fetch", path]).await?;
     ensure!(fetched.trim() == secret.trim(), "it is another one");
     let again = cluster.pgctl(&["secret", "fetch", path]).await?;
-    let said = String::from_utf8_lossy(&again.stderr).into_owned();
+    let output = String::from_utf8_lossy(&again.stderr).into_owned();
     ensure!(
-        !again.status.success() && said.contains("already been used"),
-        "{said}"
+        !again.status.success() && output.contains("already been used"),
+        "{output}"
     );
     Ok(())
 }
 
 /// Opens 1,000 connections that send nothing or only the start of a TLS handshake.
-async fn crowd(cluster: &Cluster) -> Result<Vec<TcpStream>> {
-    let mut crowd = Vec::new();
+async fn open_idle_connections(cluster: &Cluster) -> Result<Vec<TcpStream>> {
+    let mut connections = Vec::new();
     for number in 0..1_000 {
         let node = &cluster.nodes()[number % cluster.nodes().len()];
         let mut stream = TcpStream::connect(node.peer_address()).await?;
         if number % 2 == 0 {
             stream.write_all(&[22, 3, 1]).await?;
         }
-        crowd.push(stream);
+        connections.push(stream);
     }
-    Ok(crowd)
+    Ok(connections)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result<()> {
+async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "closed", |cluster| cluster.timing("default")).await?;
+    let mut fixture = Fixture::start(&lab, "closed", |cluster| cluster.timing("default")).await?;
 
-    let cluster = &mut scene.cluster;
+    let cluster = &mut fixture.cluster;
     let other = new_secret(&lab, "other")?;
     let (viewer, operator) = (
-        access(cluster, "viewer").await?,
-        access(cluster, "operator").await?,
+        grant_credential(cluster, "viewer").await?,
+        grant_credential(cluster, "operator").await?,
     );
-    let first = scene.first.clone();
-    let next = scene.others[0].clone();
+    let first = fixture.first_primary.clone();
+    let next = fixture.standbys[0].clone();
     let switchover = ["switchover", "--to", &next, "--yes"];
     let untrusted = lab.dir().join("untrusted");
     std::fs::create_dir(&untrusted)?;
@@ -204,7 +204,7 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
     let bin_dir = untrusted.to_str().context("a path")?;
     let plan = ["upgrade", "plan", "--to", "18", "--bin-dir", bin_dir];
     let check = ["config", "check", "postgres.hba=host all @users all reject"];
-    for (shown, args, code, expected) in [
+    for (credential, args, code, expected) in [
         (None, &["list"][..], 4, "--secret-file"),
         (None, &switchover[..], 4, "--secret-file"),
         (Some(&other), &["list"][..], 4, "different cluster secret"),
@@ -220,18 +220,18 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
         (Some(&viewer), &check[..], 1, "includes a file requires role"),
         (Some(&operator), &switchover[..], 0, next.as_str()),
     ] {
-        let (ended, said) = pgctl(cluster, shown.map(PathBuf::as_path), args).await?;
+        let (exit_code, output) = pgctl_as(cluster, credential.map(PathBuf::as_path), args).await?;
         ensure!(
-            ended == code && said.contains(expected),
-            "{shown:?} {args:?} ended with {ended}: {said}"
+            exit_code == code && output.contains(expected),
+            "{credential:?} {args:?} ended with {exit_code}: {output}"
         );
     }
-    tells_of_open_ports(cluster, false).await?;
-    known_by_their_certificates(cluster).await?;
-    taken_back(cluster, &viewer).await?;
+    wait_for_open_ports_warning(cluster, false).await?;
+    check_server_certificates(cluster).await?;
+    check_audit_log_and_revocation(cluster, &viewer).await?;
     // The rest of the test runs with rotated passwords.
     let primary = cluster
-        .node(&cluster.wait_all_in_sync(RECOVERY).await?)
+        .node(&cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?)
         .pg_address()?;
     let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'pgctl_replication'";
     let before = sql::value(primary, verifier).await?;
@@ -239,67 +239,67 @@ async fn a_closed_cluster_fails_over_and_talks_only_to_those_who_may() -> Result
     ensure!(sql::value(primary, verifier).await? != before);
 
     // A failover and a rejoin must work despite the idle connections.
-    let primary = cluster.wait_all_in_sync(RECOVERY).await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure!(primary == next, "{primary} is primary, not {next}");
-    let _idle = crowd(cluster).await?;
+    let _idle = open_idle_connections(cluster).await?;
     let off = cluster.node_mut(&primary).power_off()?;
-    scene.writable_after(off).await?;
-    scene.cluster.node_mut(&primary).start().await?;
+    fixture.writable_after(off).await?;
+    fixture.cluster.node_mut(&primary).start().await?;
 
-    let cluster = &scene.cluster;
+    let cluster = &fixture.cluster;
     let agent = cluster.node(&first).peer_address();
-    let mut accesses = Vec::new();
+    let mut credentials = Vec::new();
     for role in ["viewer", "operator", "admin"] {
-        accesses.push(access(cluster, role).await?);
+        credentials.push(grant_credential(cluster, role).await?);
     }
-    nobody_gets_more_than_their_role(agent, [&accesses[0], &accesses[1], &accesses[2]]).await?;
-    scene.end().await?;
+    check_role_permissions(agent, [&credentials[0], &credentials[1], &credentials[2]]).await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 /// Sets each node's `[security]` section and restarts its agent, one node at a time.
-async fn restart_with(scene: &mut Scene, section: &toml::Table) -> Result<()> {
+async fn restart_with(fixture: &mut Fixture, section: &toml::Table) -> Result<()> {
     for name in ["n1", "n2", "n3"] {
-        let node = scene.cluster.node_mut(name);
+        let node = fixture.cluster.node_mut(name);
         node.config.security = section.clone();
         node.signal_agent(Signal::SIGTERM)?;
-        wait_until("the agent has ended", RECOVERY, || async {
+        wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
             ensure!(node.agent_pid().is_none(), "it runs");
             Ok(())
         })
         .await?;
-        scene.cluster.node_mut(name).start().await?;
+        fixture.cluster.node_mut(name).start().await?;
         // Wait until a failover is possible again before stopping the next agent.
-        scene.cluster.wait_all_in_sync(RECOVERY).await?;
+        fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_cluster_is_closed_under_load_and_opened_again() -> Result<()> {
+async fn authentication_is_enabled_and_disabled_under_load() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "closing", |cluster| {
+    let mut fixture = Fixture::start(&lab, "closing", |cluster| {
         cluster
             .timing("default")
             .without_secret("the test adds the secret to a running cluster")
     })
     .await?;
-    tells_of_open_ports(&scene.cluster, true).await?;
+    wait_for_open_ports_warning(&fixture.cluster, true).await?;
 
     let secret = new_secret(&lab, "closing")?;
-    let closed = security(&secret);
-    let mut between = closed.clone();
-    between.insert("plaintext".to_owned(), "accepted".into());
-    restart_with(&mut scene, &between).await?;
-    scene.cluster.secret = Some(secret);
-    restart_with(&mut scene, &closed).await?;
-    tells_of_open_ports(&scene.cluster, false).await?;
-    let (code, said) = pgctl(&mut scene.cluster, None, &["list"]).await?;
-    ensure!(code == 4, "{said}");
+    let secured = security(&secret);
+    let mut transitional = secured.clone();
+    transitional.insert("plaintext".to_owned(), "accepted".into());
+    restart_with(&mut fixture, &transitional).await?;
+    fixture.cluster.secret = Some(secret);
+    restart_with(&mut fixture, &secured).await?;
+    wait_for_open_ports_warning(&fixture.cluster, false).await?;
+    let (code, output) = pgctl_as(&mut fixture.cluster, None, &["list"]).await?;
+    ensure!(code == 4, "{output}");
 
-    restart_with(&mut scene, &between).await?;
-    scene.cluster.secret = None;
-    restart_with(&mut scene, &toml::Table::new()).await?;
-    scene.end().await?;
+    restart_with(&mut fixture, &transitional).await?;
+    fixture.cluster.secret = None;
+    restart_with(&mut fixture, &toml::Table::new()).await?;
+    fixture.finish().await?;
     Ok(())
 }

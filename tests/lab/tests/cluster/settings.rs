@@ -1,113 +1,113 @@
 //! Tests changing cluster settings under load.
 
-use crate::orders::{epoch, json, refused};
-use crate::scene::{RECOVERY, Scene};
+use crate::cli_helpers::{epoch, json, expect_failure};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, verify, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lease_lives_through_a_change_of_its_own_terms() -> Result<()> {
+async fn lease_survives_timing_changes() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "terms", |cluster| cluster.timing("lan-fast")).await?;
-    let before = epoch(&scene.cluster).await?;
+    let fixture = Fixture::start(&lab, "terms", |cluster| cluster.timing("lan-fast")).await?;
+    let before = epoch(&fixture.cluster).await?;
     for profile in ["default", "wan", "lan-fast"] {
-        scene
+        fixture
             .cluster
             .pgctl_ok(&["config", "set", &format!("timing={profile}")])
             .await?;
-        let shown = scene.cluster.pgctl_ok(&["config", "show"]).await?;
-        ensure!(shown.contains(profile), "{shown}");
-        scene.writer.wait_for_acks(100, DEADLINE).await?;
+        let config = fixture.cluster.pgctl_ok(&["config", "show"]).await?;
+        ensure!(config.contains(profile), "{config}");
+        fixture.writer.wait_for_acks(100, DEADLINE).await?;
     }
     ensure!(
-        epoch(&scene.cluster).await? == before,
+        epoch(&fixture.cluster).await? == before,
         "a timing change ended the epoch"
     );
     // `L_w` below `L_h + F` is rejected, and the error shows both sides of the constraint.
     let set = ["config", "set", "timing.promise_ms=900"];
-    refused(
-        &scene.cluster,
+    expect_failure(
+        &fixture.cluster,
         &set,
         1,
         &["899.100 ms", "800.801 ms", "150.000 ms", "950.801 ms"],
     )
     .await?;
-    refused(
-        &scene.cluster,
+    expect_failure(
+        &fixture.cluster,
         &["config", "set", "timing.renew_ms=201"],
         1,
         &["201 ms", "800 ms", "at most 200 ms"],
     )
     .await?;
-    refused(
-        &scene.cluster,
+    expect_failure(
+        &fixture.cluster,
         &["config", "set", "sync_standby=2"],
         1,
         &["did you mean sync_standbys"],
     )
     .await?;
-    refused(
-        &scene.cluster,
+    expect_failure(
+        &fixture.cluster,
         &["config", "set", "max_lag_bytes=much"],
         1,
         &["max_lag_bytes", "bytes"],
     )
     .await?;
     ensure!(
-        scene.cluster.wait_for_primary(RECOVERY).await? == scene.first,
+        fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == fixture.first_primary,
         "refused settings moved the primary"
     );
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_in_async_mode_stays_within_its_bound_and_quorum_mode_comes_back() -> Result<()> {
+async fn async_failover_stays_within_loss_bound() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "async", |cluster| cluster.timing("lan-fast")).await?;
-    scene
+    let mut fixture = Fixture::start(&lab, "async", |cluster| cluster.timing("lan-fast")).await?;
+    fixture
         .cluster
         .pgctl_ok(&["config", "set", "sync_mode=async", "failover_pause_ms=0"])
         .await?;
-    wait_until("commits no longer wait for standbys", RECOVERY, || async {
-        let status = json(&scene.cluster, &["status"]).await?;
+    wait_until("commits no longer wait for standbys", RECOVERY_TIMEOUT, || async {
+        let status = json(&fixture.cluster, &["status"]).await?;
         ensure!(
             status["sync"]["required"] == 0 && status["sync"]["changing"] == false,
             "{status}"
         );
-        let names = scene
+        let names = fixture
             .cluster
-            .node(&scene.first)
+            .node(&fixture.first_primary)
             .sql("SHOW synchronous_standby_names")
             .await?;
         ensure!(names == [[Some(String::new())]], "{names:?}");
         Ok(())
     })
     .await?;
-    scene.writer.wait_for_acks(100, DEADLINE).await?;
-    let first = scene.first.clone();
-    let off = scene.cluster.node_mut(&first).power_off()?;
-    let second = scene.writable_after(off).await?;
+    fixture.writer.wait_for_acks(100, DEADLINE).await?;
+    let first = fixture.first_primary.clone();
+    let off = fixture.cluster.node_mut(&first).power_off()?;
+    let second = fixture.writable_after(off).await?;
     ensure!(second != first, "a node without power cannot be the primary");
-    let shown = json(&scene.cluster, &["config", "show"]).await?;
-    let bound = bound(&shown)?;
-    let history = json(&scene.cluster, &["history"]).await?;
+    let config = json(&fixture.cluster, &["config", "show"]).await?;
+    let bound = max_lag_bytes(&config)?;
+    let history = json(&fixture.cluster, &["history"]).await?;
     let risks = history.as_array().context("a list of epochs")?;
     let risked = risks
         .iter()
-        .filter_map(|one| one["may_have_lost_bytes"].as_u64())
+        .filter_map(|entry| entry["may_have_lost_bytes"].as_u64())
         .max();
     ensure!(risked.unwrap_or(0) <= bound, "{history}");
 
-    scene.cluster.node_mut(&first).start().await?;
-    scene
+    fixture.cluster.node_mut(&first).start().await?;
+    fixture
         .cluster
         .pgctl_ok(&["config", "set", "sync_mode=quorum"])
         .await?;
-    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    scene.writer.wait_for_acks(100, DEADLINE).await?;
-    let history = scene.writer.stop().await;
-    let verdict = verify(scene.cluster.node(&primary).pg_address()?, &history).await?;
+    let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    fixture.writer.wait_for_acks(100, DEADLINE).await?;
+    let history = fixture.writer.stop().await;
+    let verdict = verify(fixture.cluster.node(&primary).pg_address()?, &history).await?;
     ensure!(
         verdict.duplicates.is_empty() && verdict.never_sent.is_empty(),
         "{verdict:?}"
@@ -125,22 +125,22 @@ async fn a_failover_in_async_mode_stays_within_its_bound_and_quorum_mode_comes_b
     Ok(())
 }
 
-fn bound(settings: &serde_json::Value) -> Result<u64> {
+fn max_lag_bytes(settings: &serde_json::Value) -> Result<u64> {
     let all = settings["settings"].as_array().context("a list of settings")?;
-    let bound = all.iter().find(|one| one["key"] == "max_lag_bytes");
-    let bound = bound.and_then(|one| one["value"].as_str()?.parse().ok());
+    let bound = all.iter().find(|entry| entry["key"] == "max_lag_bytes");
+    let bound = bound.and_then(|entry| entry["value"].as_str()?.parse().ok());
     bound.with_context(|| format!("max_lag_bytes in {settings}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_takes_its_timeouts_from_the_cluster_settings() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "raft", |cluster| cluster.timing("default")).await?;
+    let mut fixture = Fixture::start(&lab, "raft", |cluster| cluster.timing("default")).await?;
     let mut expected = vec!["200ms"];
     for (profile, heartbeat) in [("timing=wan", "500ms"), ("timing=default", "200ms")] {
-        scene.cluster.pgctl_ok(&["config", "set", profile]).await?;
+        fixture.cluster.pgctl_ok(&["config", "set", profile]).await?;
         expected.push(heartbeat);
-        for node in scene.cluster.data_nodes() {
+        for node in fixture.cluster.data_nodes() {
             wait_until("Raft has restarted", DEADLINE, || async {
                 let log = std::fs::read_to_string(node.log_path())?;
                 let starts: Vec<&str> = log
@@ -153,11 +153,11 @@ async fn raft_takes_its_timeouts_from_the_cluster_settings() -> Result<()> {
             })
             .await?;
         }
-        assert_eq!(scene.cluster.wait_all_in_sync(RECOVERY).await?, scene.first);
+        assert_eq!(fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?, fixture.first_primary);
     }
-    scene.cluster.node_mut(&scene.first).power_off()?;
-    scene.cluster.wait_for_primary(RECOVERY).await?;
-    scene.cluster.node_mut(&scene.first).start().await?;
-    scene.end().await?;
+    fixture.cluster.node_mut(&fixture.first_primary).power_off()?;
+    fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    fixture.cluster.node_mut(&fixture.first_primary).start().await?;
+    fixture.finish().await?;
     Ok(())
 }

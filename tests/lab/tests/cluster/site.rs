@@ -1,7 +1,7 @@
 //! Tests standby clusters: following a source cluster, taking over without a rewind or a copy, and reversing the roles.
 
-use crate::plain::Plain;
-use crate::scene::RECOVERY;
+use crate::plain::PlainServer;
+use crate::fixture::RECOVERY_TIMEOUT;
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -11,7 +11,7 @@ const ROWS: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
 const ROLE: &str = "CREATE ROLE \"second site\" REPLICATION LOGIN PASSWORD 'it''s a secret'";
 
 /// The privileges that `pg_rewind` needs on its source.
-const MAY_REWIND: &str = "GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), \
+const GRANT_REWIND_PRIVILEGES: &str = "GRANT EXECUTE ON FUNCTION pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), \
     pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) TO \"second site\"";
 
 /// Returns the connection string with which another cluster follows this one.
@@ -30,16 +30,16 @@ fn conninfo(cluster: &Cluster) -> Result<String> {
 }
 
 fn two_nodes_and_a_witness(lab: &Lab, name: &str) -> Result<Cluster> {
-    of_two_nodes_and_a_witness(lab, name, |cluster| cluster)
+    two_nodes_and_a_witness_with(lab, name, |cluster| cluster)
 }
 
-fn of_two_nodes_and_a_witness(
+fn two_nodes_and_a_witness_with(
     lab: &Lab,
     name: &str,
-    with: impl FnOnce(ClusterBuilder) -> ClusterBuilder,
+    configure: impl FnOnce(ClusterBuilder) -> ClusterBuilder,
 ) -> Result<Cluster> {
     let cluster = Cluster::builder(lab, name).data_nodes(2).witnesses(1);
-    let mut cluster = with(cluster.timing("default")).build()?;
+    let mut cluster = configure(cluster.timing("default")).build()?;
     for name in ["n1", "n2"] {
         let postgres = cluster.node_mut(name).config.postgres.as_mut();
         let hba = &mut postgres.context("a data node")?.hba;
@@ -54,34 +54,34 @@ fn logs(cluster: &Cluster) -> String {
     logs.collect::<Vec<_>>().join("\n")
 }
 
-/// Waits until every running server is in recovery and has the row digest `like`.
-async fn all_follow(cluster: &Cluster, like: &str) -> Result<()> {
+/// Waits until every running server is in recovery and has the row digest `expected`.
+async fn wait_until_all_follow(cluster: &Cluster, expected: &str) -> Result<()> {
     for node in cluster.data_nodes().filter(|node| node.host().is_on()) {
-        let has_them = wait_until("the second site has every row", RECOVERY, || async {
+        let caught_up = wait_until("the second site has every row", RECOVERY_TIMEOUT, || async {
             let found = sql::value(node.pg_address()?, ROWS).await?;
-            ensure!(found == like, "{}: {found} instead of {like}", node.name());
+            ensure!(found == expected, "{}: {found} instead of {expected}", node.name());
             ensure!(sql::value(node.pg_address()?, "SELECT pg_is_in_recovery()").await? == "t");
             Ok(())
         });
-        has_them.await.with_context(|| logs(cluster))?;
+        caught_up.await.with_context(|| logs(cluster))?;
     }
     Ok(())
 }
 
-async fn site(cluster: &Cluster) -> Result<serde_json::Value> {
-    let said = cluster.pgctl_ok(&["site", "status", "-o", "json"]).await?;
-    Ok(serde_json::from_str(&said)?)
+async fn site_status(cluster: &Cluster) -> Result<serde_json::Value> {
+    let output = cluster.pgctl_ok(&["site", "status", "-o", "json"]).await?;
+    Ok(serde_json::from_str(&output)?)
 }
 
-async fn in_time(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
-    match tokio::time::timeout(RECOVERY, cluster.pgctl_ok(arguments)).await {
-        Ok(done) => done.with_context(|| logs(cluster)),
+async fn pgctl_with_timeout(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
+    match tokio::time::timeout(RECOVERY_TIMEOUT, cluster.pgctl_ok(arguments)).await {
+        Ok(result) => result.with_context(|| logs(cluster)),
         Err(_) => bail!("pgctl {} does not end\n{}", arguments.join(" "), logs(cluster)),
     }
 }
 
 /// Fails if any data directory was set aside or rewound.
-async fn nothing_was_made_anew(cluster: &Cluster) -> Result<()> {
+async fn ensure_no_rewind_or_reinit(cluster: &Cluster) -> Result<()> {
     let events = cluster.pgctl_ok(&["events"]).await?;
     ensure!(
         !events.contains("data-set-aside") && !events.contains("diverged-wal-kept"),
@@ -91,12 +91,12 @@ async fn nothing_was_made_anew(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
+async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     let lab = Lab::new()?;
     let mut east = two_nodes_and_a_witness(&lab, "east")?;
     let mut west = two_nodes_and_a_witness(&lab, "west")?;
     east.start().await?;
-    let primary = east.wait_all_in_sync(RECOVERY).await?;
+    let primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let first = east.node(&primary).pg_address()?;
     sql::query(first, ROLE).await?;
     sql::query(
@@ -109,72 +109,72 @@ async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
         west.node_mut(name).config.cluster.follows = conninfo(&east)?;
     }
     west.start().await?;
-    all_follow(&west, "1000 500500").await?;
-    let said = west.pgctl_ok(&["list"]).await?;
-    ensure!(said.contains("read-only, follows"), "{said}");
+    wait_until_all_follow(&west, "1000 500500").await?;
+    let output = west.pgctl_ok(&["list"]).await?;
+    ensure!(output.contains("read-only, follows"), "{output}");
     let refused = west.pgctl(&["site", "promote", "--yes"]).await?;
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(
-        !refused.status.success() && why.contains("accepts writes"),
-        "{why}"
+        !refused.status.success() && stderr.contains("accepts writes"),
+        "{stderr}"
     );
 
     // If the node that streams from the source dies, the other one takes over streaming.
-    let lead = site(&west).await?["lead"].as_str().unwrap_or_default().to_owned();
+    let lead = site_status(&west).await?["lead"].as_str().unwrap_or_default().to_owned();
     west.node_mut(&lead).power_off()?;
     sql::query(first, "INSERT INTO goods VALUES (1001)").await?;
-    all_follow(&west, "1001 501501").await?;
+    wait_until_all_follow(&west, "1001 501501").await?;
     west.node_mut(&lead).start().await?;
-    all_follow(&west, "1001 501501").await?;
+    wait_until_all_follow(&west, "1001 501501").await?;
     // The standby cluster also follows a switchover in the source cluster.
-    in_time(&east, &["switchover", "--yes"]).await?;
-    let second = east.wait_all_in_sync(RECOVERY).await?;
+    pgctl_with_timeout(&east, &["switchover", "--yes"]).await?;
+    let second = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let second = east.node(&second).pg_address()?;
     sql::query(second, "INSERT INTO goods VALUES (1002)").await?;
-    all_follow(&west, "1002 502503").await?;
+    wait_until_all_follow(&west, "1002 502503").await?;
 
     // Swap the roles of the clusters, then swap them back.
     let (from_east, from_west) = (conninfo(&east)?, conninfo(&west)?);
-    in_time(&east, &["site", "follow", &from_west, "--yes"]).await?;
-    let promoted = in_time(&west, &["site", "promote", "--yes"]).await?;
+    pgctl_with_timeout(&east, &["site", "follow", &from_west, "--yes"]).await?;
+    let promoted = pgctl_with_timeout(&west, &["site", "promote", "--yes"]).await?;
     ensure!(promoted.contains("accepts writes"), "{promoted}");
-    let there = west.wait_for_primary(RECOVERY).await?;
-    let there = west.node(&there).pg_address()?;
-    ensure!(sql::value(there, ROWS).await? == "1002 502503");
-    sql::query(there, "INSERT INTO goods VALUES (1003)").await?;
-    all_follow(&east, "1003 503506").await?;
-    west.wait_all_in_sync(RECOVERY).await?;
-    in_time(&west, &["site", "follow", &from_east, "--yes"]).await?;
-    in_time(&east, &["site", "promote", "--yes"]).await?;
-    let home = east.wait_all_in_sync(RECOVERY).await?;
-    let home = east.node(&home).pg_address()?;
-    sql::query(home, "INSERT INTO goods VALUES (1004)").await?;
-    all_follow(&west, "1004 504510").await?;
-    nothing_was_made_anew(&east).await?;
-    nothing_was_made_anew(&west).await?;
+    let west_primary = west.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    let west_primary = west.node(&west_primary).pg_address()?;
+    ensure!(sql::value(west_primary, ROWS).await? == "1002 502503");
+    sql::query(west_primary, "INSERT INTO goods VALUES (1003)").await?;
+    wait_until_all_follow(&east, "1003 503506").await?;
+    west.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    pgctl_with_timeout(&west, &["site", "follow", &from_east, "--yes"]).await?;
+    pgctl_with_timeout(&east, &["site", "promote", "--yes"]).await?;
+    let east_primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let east_primary = east.node(&east_primary).pg_address()?;
+    sql::query(east_primary, "INSERT INTO goods VALUES (1004)").await?;
+    wait_until_all_follow(&west, "1004 504510").await?;
+    ensure_no_rewind_or_reinit(&east).await?;
+    ensure_no_rewind_or_reinit(&west).await?;
 
     // The whole source cluster is lost.
     for name in ["n1", "n2", "w1"] {
         east.node_mut(name).power_off()?;
     }
-    let refuses_yet = wait_until("the standby cluster has lost its stream", RECOVERY, || async {
-        ensure!(site(&west).await?["streams"] == false);
+    let disconnected = wait_until("the standby cluster has lost its stream", RECOVERY_TIMEOUT, || async {
+        ensure!(site_status(&west).await?["streams"] == false);
         Ok(())
     });
-    refuses_yet.await?;
-    in_time(&west, &["site", "promote", "--yes"]).await?;
-    let primary = west.wait_all_in_sync(RECOVERY).await?;
-    let there = west.node(&primary).pg_address()?;
-    ensure!(sql::value(there, ROWS).await? == "1004 504510");
+    disconnected.await?;
+    pgctl_with_timeout(&west, &["site", "promote", "--yes"]).await?;
+    let primary = west.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let west_primary = west.node(&primary).pg_address()?;
+    ensure!(sql::value(west_primary, ROWS).await? == "1004 504510");
 
     // The old source restarts, unaware of the promotion, and accepts a diverging write.
-    sql::query(there, "INSERT INTO goods VALUES (1005)").await?;
-    sql::query(there, MAY_REWIND).await?;
+    sql::query(west_primary, "INSERT INTO goods VALUES (1005)").await?;
+    sql::query(west_primary, GRANT_REWIND_PRIVILEGES).await?;
     east.start().await?;
-    let home = east.wait_all_in_sync(RECOVERY).await?;
-    sql::query(east.node(&home).pg_address()?, "INSERT INTO goods VALUES (-1)").await?;
-    in_time(&east, &["site", "follow", &from_west, "--yes"]).await?;
-    all_follow(&east, "1005 505515").await?;
+    let east_primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    sql::query(east.node(&east_primary).pg_address()?, "INSERT INTO goods VALUES (-1)").await?;
+    pgctl_with_timeout(&east, &["site", "follow", &from_west, "--yes"]).await?;
+    wait_until_all_follow(&east, "1005 505515").await?;
     let events = east.pgctl_ok(&["events"]).await?;
     ensure!(
         events.contains("diverged-wal-kept") && !events.contains("data-set-aside"),
@@ -184,12 +184,12 @@ async fn a_second_site_follows_takes_over_and_gives_back() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_agents_moves_in_with_a_moments_stop() -> Result<()> {
+async fn migrates_from_unmanaged_server_with_short_downtime() -> Result<()> {
     let lab = Lab::new()?;
-    let mut old = Plain::new(&lab, "old").await?;
+    let mut old = PlainServer::new(&lab, "old").await?;
     // Like Debian's servers, this one has no configuration files in its data directory.
     let rules = "host all all all trust\nhost replication \"second site\" all scram-sha-256\n";
-    std::fs::write(old.data().join("pg_hba.conf"), rules)?;
+    std::fs::write(old.data_dir().join("pg_hba.conf"), rules)?;
     for statement in [
         "SELECT pg_reload_conf()",
         ROLE,
@@ -198,7 +198,7 @@ async fn a_server_without_agents_moves_in_with_a_moments_stop() -> Result<()> {
         sql::query(old.address, statement).await?;
     }
     for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
-        std::fs::remove_file(old.data().join(name))?;
+        std::fs::remove_file(old.data_dir().join(name))?;
     }
     let mut new = two_nodes_and_a_witness(&lab, "new")?;
     let (ip, port) = (old.address.ip(), old.address.port());
@@ -207,24 +207,24 @@ async fn a_server_without_agents_moves_in_with_a_moments_stop() -> Result<()> {
         from.clone_into(&mut new.node_mut(name).config.cluster.follows);
     }
     new.start().await?;
-    all_follow(&new, "1000 500500").await?;
+    wait_until_all_follow(&new, "1000 500500").await?;
     sql::query(old.address, "INSERT INTO goods VALUES (1001)").await?;
     let mut server = old.server.take().context("it runs")?;
     server.signal(Signal::SIGINT)?;
     server.wait().await?;
-    in_time(&new, &["site", "promote", "--yes"]).await?;
-    let primary = new.wait_all_in_sync(RECOVERY).await?;
+    pgctl_with_timeout(&new, &["site", "promote", "--yes"]).await?;
+    let primary = new.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure!(sql::value(new.node(&primary).pg_address()?, ROWS).await? == "1001 501501");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_site_begins_with_a_backup_out_of_the_firsts_repository() -> Result<()> {
+async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = crate::archive::place(&lab)?;
-    let mut east = of_two_nodes_and_a_witness(&lab, "east", |cluster| cluster.repository(&repository))?;
+    let repository = crate::archive::create_repository_dir(&lab)?;
+    let mut east = two_nodes_and_a_witness_with(&lab, "east", |cluster| cluster.repository(&repository))?;
     east.start().await?;
-    let primary = east.wait_all_in_sync(RECOVERY).await?;
+    let primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let first = east.node(&primary).pg_address()?;
     sql::query(first, ROLE).await?;
     sql::query(
@@ -232,7 +232,7 @@ async fn a_second_site_begins_with_a_backup_out_of_the_firsts_repository() -> Re
         "CREATE TABLE goods AS SELECT g AS id FROM generate_series(1, 1000) g",
     )
     .await?;
-    in_time(&east, &["backup", "create"]).await?;
+    pgctl_with_timeout(&east, &["backup", "create"]).await?;
     sql::query(first, "INSERT INTO goods VALUES (1001)").await?;
 
     let mut west = two_nodes_and_a_witness(&lab, "west")?;
@@ -251,12 +251,12 @@ async fn a_second_site_begins_with_a_backup_out_of_the_firsts_repository() -> Re
     let into = node.data_dir()?.display().to_string();
     let restore = ["restore", "--config", &config, "--into", &into];
     node.host()
-        .output(&lab::OsUser::current()?, &lab::binaries::ours("pgctl")?, &restore)?;
+        .output(&lab::OsUser::current()?, &lab::binaries::pgctl_binary("pgctl")?, &restore)?;
     west.start().await?;
-    all_follow(&west, "1001 501501").await?;
+    wait_until_all_follow(&west, "1001 501501").await?;
     ensure!(
-        site(&west).await?["lead"] == "n2",
+        site_status(&west).await?["lead"] == "n2",
         "the node with the restored data should stream from the source"
     );
-    nothing_was_made_anew(&west).await
+    ensure_no_rewind_or_reinit(&west).await
 }

@@ -1,7 +1,7 @@
 //! Tests that two clusters with the same data never both accept writes, and that a promotion requires every commit.
 
-use crate::plain::Plain;
-use crate::scene::{RECOVERY, refused, until_value, with_goods};
+use crate::plain::PlainServer;
+use crate::fixture::{RECOVERY_TIMEOUT, expect_error_id, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use std::net::SocketAddr;
@@ -26,10 +26,10 @@ pub fn conninfo(cluster: &Cluster) -> String {
 /// Returns a one-node cluster with 1,000 rows, and its standby cluster.
 pub async fn two_sites(
     lab: &Lab,
-    shape: impl Fn(ClusterBuilder) -> ClusterBuilder,
+    configure: impl Fn(ClusterBuilder) -> ClusterBuilder,
 ) -> Result<(Cluster, Cluster)> {
     let build = |name| -> Result<Cluster> {
-        let mut cluster = shape(Cluster::builder(lab, name).data_nodes(1)).build()?;
+        let mut cluster = configure(Cluster::builder(lab, name).data_nodes(1)).build()?;
         let postgres = cluster
             .node_mut("n1")
             .config
@@ -42,7 +42,7 @@ pub async fn two_sites(
         Ok(cluster)
     };
     let (mut east, mut west) = (build("east")?, build("west")?);
-    with_goods(&mut east).await?;
+    start_with_goods(&mut east).await?;
     sql::query(
         server(&east),
         "CREATE ROLE site REPLICATION LOGIN PASSWORD 'first'",
@@ -50,7 +50,7 @@ pub async fn two_sites(
     .await?;
     west.node_mut("n1").config.cluster.follows = conninfo(&east);
     west.start().await?;
-    until_value(
+    wait_for_value(
         server(&west),
         "SELECT status FROM pg_stat_wal_receiver",
         "streaming",
@@ -65,27 +65,27 @@ async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
     let (mut east, mut west) = two_sites(&lab, |cluster| cluster).await?;
     let follow = ["site", "follow", &conninfo(&west), "--yes"];
     west.node_mut("n1").power_off()?;
-    refused(&east, &follow, "other-site-not-ready").await?;
+    expect_error_id(&east, &follow, "other-site-not-ready").await?;
     sql::query(server(&east), "INSERT INTO goods VALUES (1001)").await?;
 
     east.pgctl_ok(&[&follow[..], &["--force"]].concat()).await?;
     west.start().await?;
-    until_value(server(&west), COUNT, "1000").await?;
+    wait_for_value(server(&west), COUNT, "1000").await?;
     // The former primary is the only server with the last row, and it is between a stop and a start.
     east.node_mut("n1").power_off()?;
     let restart = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         east.start().await
     };
-    tokio::try_join!(refused(&west, &PROMOTE, "site-lacks-wal"), restart)?;
+    tokio::try_join!(expect_error_id(&west, &PROMOTE, "site-lacks-wal"), restart)?;
 
     // The hint's remedy works.
     east.pgctl_ok(&PROMOTE).await?;
-    until_value(server(&west), COUNT, "1001").await?;
+    wait_for_value(server(&west), COUNT, "1001").await?;
     east.pgctl_ok(&follow).await?;
     west.pgctl_ok(&PROMOTE).await?;
     sql::query(server(&west), "INSERT INTO goods VALUES (1002)").await?;
-    until_value(server(&east), COUNT, "1002").await
+    wait_for_value(server(&east), COUNT, "1002").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,14 +97,14 @@ async fn a_broken_stream_does_not_allow_a_promotion_while_the_primary_answers() 
     east.pgctl_ok(&["config", "set", "postgres.default_transaction_read_only=on"])
         .await?;
     sql::query(server(&east), disconnect).await?;
-    refused(&west, &PROMOTE, "other-site-serves").await?;
+    expect_error_id(&west, &PROMOTE, "other-site-serves").await?;
 
     sql::query(
         server(&east),
         "BEGIN READ WRITE; ALTER ROLE site PASSWORD 'second'; COMMIT",
     )
     .await?;
-    refused(&west, &PROMOTE, "other-site-serves").await?;
+    expect_error_id(&west, &PROMOTE, "other-site-serves").await?;
 
     east.node_mut("n1").power_off()?;
     west.pgctl_ok(&PROMOTE).await?;
@@ -115,9 +115,9 @@ async fn a_broken_stream_does_not_allow_a_promotion_while_the_primary_answers() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_does_not_bootstrap_from_the_standby_of_an_external_primary() -> Result<()> {
     let lab = Lab::new()?;
-    let primary = Plain::new(&lab, "external").await?;
+    let primary = PlainServer::new(&lab, "external").await?;
     std::fs::write(
-        primary.data().join("pg_hba.conf"),
+        primary.data_dir().join("pg_hba.conf"),
         "host all,replication all all trust\n",
     )?;
     sql::query(primary.address, "SELECT pg_reload_conf()").await?;
@@ -141,7 +141,7 @@ async fn a_cluster_does_not_bootstrap_from_the_standby_of_an_external_primary() 
         ],
     )?;
     cluster.start().await?;
-    wait_until("the agent explains why it waits", RECOVERY, || async {
+    wait_until("the agent explains why it waits", RECOVERY_TIMEOUT, || async {
         let explained = cluster.pgctl(&["explain", "-o", "json"]).await?;
         ensure!(
             String::from_utf8_lossy(&explained.stdout).contains("primary-is-a-member"),
@@ -156,5 +156,5 @@ async fn a_cluster_does_not_bootstrap_from_the_standby_of_an_external_primary() 
     );
     // The operator declares that the copy is no longer a standby.
     std::fs::remove_file(data.join("standby.signal"))?;
-    cluster.wait_for_primary(RECOVERY).await.map(drop)
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await.map(drop)
 }

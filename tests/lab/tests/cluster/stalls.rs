@@ -1,8 +1,8 @@
 //! Tests a machine that is frozen externally, and a disk that is slow but working.
 
-use crate::disks::{in_host, own_file_system};
-use crate::orders::epoch;
-use crate::scene::{RECOVERY, Scene, check, written};
+use crate::disks::{run_on_host, mount_ext4};
+use crate::cli_helpers::epoch;
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, Node, Target, Writer, WriterOptions, wait_until};
 use nix::sys::signal::Signal;
@@ -11,53 +11,53 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_that_stood_still_acknowledges_nothing_that_is_lost_when_it_goes_on() -> Result<()> {
+async fn frozen_machine_acknowledges_no_lost_write_after_thaw() -> Result<()> {
     let lab = Lab::new()?;
-    let scene = Scene::start(&lab, "standstill", |cluster| cluster.timing("lan-fast")).await?;
-    let first = scene.first.clone();
-    let address = scene.cluster.node(&first).pg_address()?;
+    let fixture = Fixture::start(&lab, "standstill", |cluster| cluster.timing("lan-fast")).await?;
+    let first = fixture.first_primary.clone();
+    let address = fixture.cluster.node(&first).pg_address()?;
     // These clients stay connected with a long timeout, and write as soon as the machine resumes.
-    let staying = Writer::start(
+    let pinned = Writer::start(
         Target::One(address),
         WriterOptions {
             first_client: 100,
-            statement: 2 * RECOVERY,
+            statement: 2 * RECOVERY_TIMEOUT,
             ..WriterOptions::default()
         },
     );
-    staying.wait_for_acks(50, DEADLINE).await?;
-    let frozen = scene.cluster.node(&first).host().freeze()?;
-    let second = wait_until("another node is primary", RECOVERY, || async {
-        for name in &scene.others {
-            if scene.cluster.node(name).says("/primary").await {
+    pinned.wait_for_acks(50, DEADLINE).await?;
+    let frozen = fixture.cluster.node(&first).host().freeze()?;
+    let second = wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
+        for name in &fixture.standbys {
+            if fixture.cluster.node(name).endpoint_is_ok("/primary").await {
                 return Ok(name.clone());
             }
         }
         anyhow::bail!("none is")
     })
     .await?;
-    scene.writer.wait_for_ack_after(frozen, RECOVERY).await?;
-    scene.cluster.node(&first).host().thaw()?;
-    let primary = scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    fixture.writer.wait_for_ack_after(frozen, RECOVERY_TIMEOUT).await?;
+    fixture.cluster.node(&first).host().thaw()?;
+    let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure!(second != first, "the frozen machine is still the primary");
-    let mut history = written(scene.writer).await?;
-    let staying = staying.stop().await;
-    history.acks.extend(staying.acks);
-    history.unknown.extend(staying.unknown);
+    let mut history = stop_writer(fixture.writer).await?;
+    let pinned = pinned.stop().await;
+    history.acks.extend(pinned.acks);
+    history.unknown.extend(pinned.unknown);
     history.acks.sort_by_key(|ack| ack.acked);
-    check(&scene.cluster, &primary, &history).await
+    check_history(&fixture.cluster, &primary, &history).await
 }
 
 /// Freezes a node's disk most of the time, until this value is dropped.
-struct Slow(Child);
+struct SlowDisk(Child);
 
-impl Slow {
+impl SlowDisk {
     /// Runs the script in its own session and for a bounded time, because a process that waits for a frozen disk cannot
     /// be killed.
-    fn disk(node: &Node, disk: &Path) -> Result<Slow> {
+    fn start(node: &Node, disk: &Path) -> Result<SlowDisk> {
         const SCRIPT: &str = "trap '' HUP INT; trap 'fsfreeze -u \"$1\"; exit' TERM; i=0; \
             while [ $i -lt 600 ]; do fsfreeze -f \"$1\"; sleep 0.2; fsfreeze -u \"$1\"; sleep 0.05; i=$((i + 1)); done";
-        let init = node.host().power_button().context("the node is on")?;
+        let init = node.host().unshare_pid().context("the node is on")?;
         let init = lab::processes::children_of(init as i32)
             .first()
             .context("its first process")?
@@ -77,11 +77,11 @@ impl Slow {
             .arg(disk)
             .spawn()
             .context("cannot run setsid")?;
-        Ok(Slow(child))
+        Ok(SlowDisk(child))
     }
 }
 
-impl Drop for Slow {
+impl Drop for SlowDisk {
     fn drop(&mut self) {
         let _ = lab::processes::signal(self.0.id() as i32, Signal::SIGTERM);
         let _ = self.0.wait();
@@ -89,7 +89,7 @@ impl Drop for Slow {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_disk_costs_neither_the_lease_nor_a_row_and_is_measured() -> Result<()> {
+async fn slow_disk_is_measured_and_causes_no_failover() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "slowdisk").timing("lan-fast").build()?;
     let node = cluster.node_mut("n1");
@@ -98,18 +98,18 @@ async fn a_slow_disk_costs_neither_the_lease_nor_a_row_and_is_measured() -> Resu
     if let Some(postgres) = &mut node.config.postgres {
         postgres.data_dir = disk.join("data");
     }
-    if !own_file_system(node, &disk, "600M").await? {
+    if !mount_ext4(node, &disk, "600M").await? {
         return Ok(());
     }
-    let scene = Scene::of(cluster).await?;
-    ensure!(scene.first == "n1", "the first node creates the database");
-    let before = epoch(&scene.cluster).await?;
-    let node = scene.cluster.node("n1");
-    let slow = Slow::disk(node, &disk)?;
-    wait_until("the agent has measured it", RECOVERY, || async {
+    let fixture = Fixture::from_cluster(cluster).await?;
+    ensure!(fixture.first_primary == "n1", "the first node creates the database");
+    let before = epoch(&fixture.cluster).await?;
+    let node = fixture.cluster.node("n1");
+    let slow = SlowDisk::start(node, &disk)?;
+    wait_until("the agent has measured it", RECOVERY_TIMEOUT, || async {
         // Each command appends an entry to the Raft log.
-        for order in ["pause", "resume"] {
-            scene.cluster.pgctl_ok(&[order]).await?;
+        for command in ["pause", "resume"] {
+            fixture.cluster.pgctl_ok(&[command]).await?;
         }
         let page = node.http("/metrics").await?.body;
         let line = page
@@ -123,18 +123,18 @@ async fn a_slow_disk_costs_neither_the_lease_nor_a_row_and_is_measured() -> Resu
     .await?;
     // Wait for many lease durations.
     tokio::time::sleep(Duration::from_secs(8)).await;
-    scene.writer.wait_for_acks(100, DEADLINE).await?;
+    fixture.writer.wait_for_acks(100, DEADLINE).await?;
     drop(slow);
-    in_host(
-        scene.cluster.node("n1"),
+    run_on_host(
+        fixture.cluster.node("n1"),
         "touch",
         &[&disk.join("works").display().to_string()],
     )?;
     ensure!(
-        epoch(&scene.cluster).await? == before,
+        epoch(&fixture.cluster).await? == before,
         "the primary changed: {}",
-        scene.cluster.pgctl_ok(&["history"]).await?
+        fixture.cluster.pgctl_ok(&["history"]).await?
     );
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }

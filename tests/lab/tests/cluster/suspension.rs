@@ -2,7 +2,7 @@
 //! taken over.
 
 use crate::partition::lab_with_network;
-use crate::scene::{RECOVERY, Scene};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Backend, Haproxy, Node, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -30,7 +30,7 @@ async fn open_transaction(node: &Node) -> Result<Client> {
 }
 
 async fn wait_for_log(node: &Node, text: &str) -> Result<()> {
-    wait_until(text, RECOVERY, || async {
+    wait_until(text, RECOVERY_TIMEOUT, || async {
         let log = node.log_tail(200);
         ensure!(log.contains(text), "{log}");
         Ok(())
@@ -38,8 +38,8 @@ async fn wait_for_log(node: &Node, text: &str) -> Result<()> {
     .await
 }
 
-async fn history(scene: &Scene) -> Result<String> {
-    scene.cluster.pgctl_ok(&["history", "--steps"]).await
+async fn history(fixture: &Fixture) -> Result<String> {
+    fixture.cluster.pgctl_ok(&["history", "--steps"]).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,11 +47,11 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "outage", |cluster| cluster.timing("default")).await?;
-    let (primary, before) = (scene.cluster.node(&scene.first), history(&scene).await?);
+    let fixture = Fixture::start(&lab, "outage", |cluster| cluster.timing("default")).await?;
+    let (primary, before) = (fixture.cluster.node(&fixture.first_primary), history(&fixture).await?);
     let session = open_transaction(primary).await?;
     let backend = Backend {
-        name: scene.first.clone(),
+        name: fixture.first_primary.clone(),
         postgres: primary.pg_address()?,
         http: primary.http_address(),
     };
@@ -62,8 +62,8 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
         idle.push(connect_to(proxy.read_write).await?);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    for name in scene.cluster.names() {
-        scene.cluster.isolate_from_peers(&name)?;
+    for name in fixture.cluster.names() {
+        fixture.cluster.isolate_from_peers(&name)?;
     }
     wait_for_log(primary, "suspended the server").await?;
     let mut commit = Box::pin(session.batch_execute("COMMIT"));
@@ -71,15 +71,15 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
     let early = tokio::time::timeout(Duration::from_secs(6), &mut commit).await;
     ensure!(early.is_err(), "a suspended server replied: {early:?}");
     ensure!(
-        !primary.says("/primary").await,
+        !primary.endpoint_is_ok("/primary").await,
         "a suspended server passes the health check"
     );
-    scene.cluster.heal()?;
-    tokio::time::timeout(RECOVERY, commit)
+    fixture.cluster.heal()?;
+    tokio::time::timeout(RECOVERY_TIMEOUT, commit)
         .await?
         .with_context(|| primary.log_tail(40))?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    ensure!(history(&scene).await? == before, "{}", primary.log_tail(40));
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    ensure!(history(&fixture).await? == before, "{}", primary.log_tail(40));
     for client in idle {
         client.batch_execute("SELECT 1").await?;
     }
@@ -89,7 +89,7 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
         .filter(|line| line.starts_with("pgctl_peer_longest_silence_seconds"));
     let mut seconds = silence.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
     ensure!(seconds.any(|seconds| seconds >= 6.0), "{metrics}");
-    scene.end().await.map(drop)
+    fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,8 +97,8 @@ async fn a_suspended_primary_never_resumes_after_a_failover() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "replaced", |cluster| cluster.timing("default")).await?;
-    let old = scene.cluster.node(&scene.first);
+    let fixture = Fixture::start(&lab, "replaced", |cluster| cluster.timing("default")).await?;
+    let old = fixture.cluster.node(&fixture.first_primary);
     let session = open_transaction(old).await?;
     // This session receives replies continuously, so one is held back when the packet filter closes.
     let busy = connect(old).await?;
@@ -109,29 +109,29 @@ async fn a_suspended_primary_never_resumes_after_a_failover() -> Result<()> {
         }
         last
     });
-    scene.cluster.isolate_from_peers(&scene.first)?;
+    fixture.cluster.isolate_from_peers(&fixture.first_primary)?;
     wait_for_log(old, "suspended the server").await?;
     let commit = tokio::spawn(async move { session.batch_execute("COMMIT").await });
-    scene.cluster.wait_for_primary(RECOVERY).await?;
+    fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let promoted = Instant::now();
-    scene.cluster.heal()?;
-    let last_reply = tokio::time::timeout(RECOVERY, last_reply).await??;
+    fixture.cluster.heal()?;
+    let last_reply = tokio::time::timeout(RECOVERY_TIMEOUT, last_reply).await??;
     ensure!(
         last_reply < promoted,
         "the old primary replied after the failover"
     );
-    let outcome = tokio::time::timeout(RECOVERY, commit).await??;
+    let outcome = tokio::time::timeout(RECOVERY_TIMEOUT, commit).await??;
     if outcome.is_ok() {
         lab::forbid_retry("the old primary acknowledged a commit after the failover");
     }
     ensure!(outcome.is_err(), "{}", old.log_tail(40));
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    let steps = history(&scene).await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let steps = history(&fixture).await?;
     ensure!(
         ["pledges ", "promotion "].iter().all(|step| steps.contains(step)),
         "{steps}"
     );
-    scene.end().await.map(drop)
+    fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -139,25 +139,25 @@ async fn a_restart_that_outlasts_the_lease_loses_no_session() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let mut scene = Scene::start(&lab, "restart", |cluster| cluster.timing("default")).await?;
-    let (name, before) = (scene.first.clone(), history(&scene).await?);
-    let session = open_transaction(scene.cluster.node(&name)).await?;
-    let agent = scene.cluster.node_mut(&name).agent().context("no agent")?;
+    let mut fixture = Fixture::start(&lab, "restart", |cluster| cluster.timing("default")).await?;
+    let (name, before) = (fixture.first_primary.clone(), history(&fixture).await?);
+    let session = open_transaction(fixture.cluster.node(&name)).await?;
+    let agent = fixture.cluster.node_mut(&name).agent().context("no agent")?;
     agent.signal(Signal::SIGTERM)?;
     agent.wait().await?;
-    wait_for_log(scene.cluster.node(&name), "suspended the server").await?;
+    wait_for_log(fixture.cluster.node(&name), "suspended the server").await?;
     // Wait until the voters' promises have expired.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    scene.cluster.node_mut(&name).start().await?;
-    let commit = tokio::time::timeout(RECOVERY, session.batch_execute("COMMIT")).await?;
-    commit.with_context(|| scene.cluster.node(&name).log_tail(40))?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
+    fixture.cluster.node_mut(&name).start().await?;
+    let commit = tokio::time::timeout(RECOVERY_TIMEOUT, session.batch_execute("COMMIT")).await?;
+    commit.with_context(|| fixture.cluster.node(&name).log_tail(40))?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure!(
-        history(&scene).await? == before,
+        history(&fixture).await? == before,
         "{}",
-        scene.cluster.node(&name).log_tail(40)
+        fixture.cluster.node(&name).log_tail(40)
     );
-    scene.end().await.map(drop)
+    fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -165,35 +165,35 @@ async fn a_suspended_server_is_killed_if_its_guard_dies() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "unguarded", |cluster| cluster.timing("default")).await?;
-    let primary = scene.cluster.node(&scene.first);
-    for name in scene.cluster.names() {
-        scene.cluster.isolate_from_peers(&name)?;
+    let fixture = Fixture::start(&lab, "unguarded", |cluster| cluster.timing("default")).await?;
+    let primary = fixture.cluster.node(&fixture.first_primary);
+    for name in fixture.cluster.names() {
+        fixture.cluster.isolate_from_peers(&name)?;
     }
     wait_for_log(primary, "suspended the server").await?;
     let guard = nix::unistd::Pid::from_raw(primary.guard_pid().context("no guard")?);
     nix::sys::signal::kill(guard, Signal::SIGKILL)?;
     wait_for_log(primary, "the server was fenced").await?;
-    scene.cluster.heal()?;
-    scene.end().await.map(drop)
+    fixture.cluster.heal()?;
+    fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fast_profile_moves_the_raft_leader_and_resumes_after_brief_outages() -> Result<()> {
+async fn fast_profile_resumes_after_brief_outages() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };
-    let scene = Scene::start(&lab, "brief", |cluster| cluster.timing("lan-fast")).await?;
-    let cluster = &scene.cluster;
-    wait_until("a standby is the Raft leader", RECOVERY, || async {
-        let shown: serde_json::Value =
+    let fixture = Fixture::start(&lab, "brief", |cluster| cluster.timing("lan-fast")).await?;
+    let cluster = &fixture.cluster;
+    wait_until("a standby is the Raft leader", RECOVERY_TIMEOUT, || async {
+        let status: serde_json::Value =
             serde_json::from_str(&cluster.pgctl_ok(&["status", "-o", "json"]).await?)?;
-        let leader = shown["raft_leader"].as_str().unwrap_or_default();
-        ensure!(scene.others.iter().any(|name| name == leader), "{shown}");
+        let leader = status["raft_leader"].as_str().unwrap_or_default();
+        ensure!(fixture.standbys.iter().any(|name| name == leader), "{status}");
         Ok(())
     })
     .await?;
-    let (primary, before) = (cluster.node(&scene.first), history(&scene).await?);
+    let (primary, before) = (cluster.node(&fixture.first_primary), history(&fixture).await?);
     let session = open_transaction(primary).await?;
     for outage_ms in [900, 1_200, 1_500] {
         for name in cluster.names() {
@@ -205,9 +205,9 @@ async fn a_fast_profile_moves_the_raft_leader_and_resumes_after_brief_outages() 
             .batch_execute("SELECT 1")
             .await
             .with_context(|| primary.log_tail(40))?;
-        cluster.wait_all_in_sync(RECOVERY).await?;
+        cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
     session.batch_execute("COMMIT").await?;
-    ensure!(history(&scene).await? == before, "{}", primary.log_tail(40));
-    scene.end().await.map(drop)
+    ensure!(history(&fixture).await? == before, "{}", primary.log_tail(40));
+    fixture.finish().await.map(drop)
 }

@@ -1,7 +1,7 @@
 //! Tests that stock PostgreSQL follows every promotion when it restores from an archive that the operator manages.
 
-use crate::plain::Plain;
-use crate::scene::{RECOVERY, in_sync, until_value};
+use crate::plain::PlainServer;
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
 use crate::site_safety::{conninfo, two_sites};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, binaries, sql};
@@ -30,7 +30,7 @@ fn with_cp(cluster: ClusterBuilder, archive: &Path) -> ClusterBuilder {
 /// Inserts a row on the primary, and waits until the archiver has nothing left to do.
 async fn write_and_archive(cluster: &Cluster, id: u32) -> Result<SocketAddr> {
     let server = cluster
-        .node(&cluster.wait_for_primary(RECOVERY).await?)
+        .node(&cluster.wait_for_primary(RECOVERY_TIMEOUT).await?)
         .pg_address()?;
     sql::query(
         server,
@@ -38,7 +38,7 @@ async fn write_and_archive(cluster: &Cluster, id: u32) -> Result<SocketAddr> {
     )
     .await?;
     sql::query(server, "SELECT pg_switch_wal()").await?;
-    until_value(
+    wait_for_value(
         server,
         "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'",
         "0",
@@ -47,8 +47,8 @@ async fn write_and_archive(cluster: &Cluster, id: u32) -> Result<SocketAddr> {
     Ok(server)
 }
 
-async fn base_backup(cluster: &Cluster) -> Result<Plain> {
-    let copy = Plain::without_data(cluster.lab(), "copy", binaries::newest_postgres()?).await?;
+async fn base_backup(cluster: &Cluster) -> Result<PlainServer> {
+    let copy = PlainServer::without_data(cluster.lab(), "copy", binaries::newest_postgres()?).await?;
     let primary = cluster
         .node(&cluster.primary().await?)
         .config
@@ -69,21 +69,21 @@ async fn base_backup(cluster: &Cluster) -> Result<Plain> {
             "fast",
             "-N",
             "-D",
-            &copy.data().display().to_string(),
+            &copy.data_dir().display().to_string(),
         ],
     )?;
     Ok(copy)
 }
 
 /// Recovers the copy with PostgreSQL's default target, and returns its rows.
-async fn recover(copy: &mut Plain, settings: &str) -> Result<String> {
+async fn recover(copy: &mut PlainServer, settings: &str) -> Result<String> {
     fs::write(
-        copy.data().join("postgresql.conf"),
+        copy.data_dir().join("postgresql.conf"),
         format!("max_wal_senders = 64\n{settings}"),
     )?;
-    fs::write(copy.data().join("recovery.signal"), "")?;
+    fs::write(copy.data_dir().join("recovery.signal"), "")?;
     copy.start().await?;
-    until_value(copy.address, "SELECT pg_is_in_recovery()", "f").await?;
+    wait_for_value(copy.address, "SELECT pg_is_in_recovery()", "f").await?;
     sql::value(
         copy.address,
         "SELECT string_agg(id::text, ',' ORDER BY id) FROM t",
@@ -110,8 +110,8 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
         .parameter("archive_mode", "on")
         .parameter("archive_command", &format!("{tool} archive-push $PWD/%p"))
         .build()?;
-    let (first, address) = in_sync(&mut cluster).await?;
-    let mut copy = Plain::without_data(&lab, "copy", bin_dir).await?;
+    let (first, address) = start_in_sync(&mut cluster).await?;
+    let mut copy = PlainServer::without_data(&lab, "copy", bin_dir).await?;
     let run = |args: String| {
         copy.host.output(
             lab.servers_run_as(),
@@ -130,18 +130,18 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
 
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     write_and_archive(&cluster, 2).await?;
-    let second = cluster.wait_all_in_sync(RECOVERY).await?;
+    let second = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.node_mut(&second).power_off()?;
     let last = write_and_archive(&cluster, 3).await?;
-    until_value(last, HISTORY_IS_ARCHIVED, "t").await?;
+    wait_for_value(last, HISTORY_IS_ARCHIVED, "t").await?;
 
-    run(format!("--pg1-path={} restore", copy.data().display()))?;
+    run(format!("--pg1-path={} restore", copy.data_dir().display()))?;
     assert_eq!(recover(&mut copy, "").await?, "1,2,3");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gaps_that_an_earlier_release_left_are_repaired_without_blocking_the_archiver() -> Result<()> {
+async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
     let lab = Lab::new()?;
     let archive = directory(&lab, "wal")?;
     let mut cluster = with_cp(
@@ -149,12 +149,12 @@ async fn gaps_that_an_earlier_release_left_are_repaired_without_blocking_the_arc
         &archive,
     )
     .build()?;
-    in_sync(&mut cluster).await?;
+    start_in_sync(&mut cluster).await?;
     let mut copy = base_backup(&cluster).await?;
     for id in [1, 2] {
         cluster.pgctl_ok(&["switchover", "--yes"]).await?;
         let server = write_and_archive(&cluster, id).await?;
-        until_value(server, HISTORY_IS_ARCHIVED, "t").await?;
+        wait_for_value(server, HISTORY_IS_ARCHIVED, "t").await?;
         let failed = sql::value(server, "SELECT failed_count FROM pg_stat_archiver").await?;
         ensure!(failed == "0", "a file was archived twice");
     }
@@ -170,7 +170,7 @@ async fn gaps_that_an_earlier_release_left_are_repaired_without_blocking_the_arc
     fs::remove_file(primary.data_dir()?.join("pg_wal/00000006.history"))?;
     primary.signal_agent(Signal::SIGTERM)?;
     primary.start().await?;
-    until_value(
+    wait_for_value(
         primary.pg_address()?,
         "SELECT last_archived_wal FROM pg_stat_archiver",
         "0000000C.history",

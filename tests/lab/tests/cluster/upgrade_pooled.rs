@@ -1,14 +1,14 @@
 //! Tests that PgBouncer's clients see only a delay during a major upgrade.
 
-use crate::neighbours::Clients;
-use crate::scene::{RECOVERY, Scene};
-use crate::upgrade_rig::{led, start, two_versions, until_phase};
+use crate::integrations::PooledClients;
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::upgrade_fixture::{switch_clusters, start_upgrade, two_versions, wait_for_phase};
 use anyhow::{Result, ensure};
-use lab::{Cluster, Front, Lab, binaries, sql, wait_until};
+use lab::{Cluster, ProxyChain, Lab, binaries, sql, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_pooler_see_no_error_in_an_upgrade() -> Result<()> {
-    there(
+    upgrade_with_pooled_clients(
         &[],
         "following",
         &[("cutover", "switched"), ("rollback", "following")],
@@ -18,12 +18,12 @@ async fn clients_of_a_pooler_see_no_error_in_an_upgrade() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_pooler_wait_for_pg_upgrade() -> Result<()> {
-    there(&["--pg-upgrade"], "ready", &[("cutover", "switched")]).await
+    upgrade_with_pooled_clients(&["--pg-upgrade"], "ready", &[("cutover", "switched")]).await
 }
 
-/// Starts an upgrade with the options `way`, waits for the phase `ready`, and then runs each cutover or rollback in
-/// `orders`.
-async fn there(way: &[&str], ready: &str, orders: &[(&str, &str)]) -> Result<()> {
+/// Starts an upgrade with the options `method_args`, waits for the phase `ready`, and then runs each cutover or rollback in
+/// `steps`.
+async fn upgrade_with_pooled_clients(method_args: &[&str], ready: &str, steps: &[(&str, &str)]) -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let host = lab.host("pooler")?;
@@ -33,21 +33,21 @@ async fn there(way: &[&str], ready: &str, orders: &[(&str, &str)]) -> Result<()>
         .witnesses(1)
         .parameter("wal_level", "logical")
         .build()?;
-    Front::announce(&mut cluster, &host)?;
-    let scene = Scene::of(cluster).await?;
-    let front = Front::start(&lab, &scene.cluster, host).await?;
-    let pooler = &front.pooler;
-    let clients = Clients::start(pooler, 4).await?;
-    let first = scene.cluster.node(&scene.first).pg_address()?;
+    ProxyChain::configure_agents(&mut cluster, &host)?;
+    let fixture = Fixture::from_cluster(cluster).await?;
+    let proxies = ProxyChain::start(&lab, &fixture.cluster, host).await?;
+    let pooler = &proxies.pooler;
+    let clients = PooledClients::start(pooler, 4).await?;
+    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
 
-    start(&scene, new, way).await?;
+    start_upgrade(&fixture, new, method_args).await?;
     let to = binaries::major_version(new).to_string();
-    until_phase(&scene, ready).await?;
-    for (order, phase) in orders {
-        led(&scene, order, phase).await?;
+    wait_for_phase(&fixture, ready).await?;
+    for (command, phase) in steps {
+        switch_clusters(&fixture, command, phase).await?;
         let before = clients.written();
-        wait_until("clients write again", RECOVERY, || async {
+        wait_until("clients write again", RECOVERY_TIMEOUT, || async {
             let written = clients.written();
             ensure!(written > before + 100, "{written} rows");
             Ok(())
@@ -55,12 +55,12 @@ async fn there(way: &[&str], ready: &str, orders: &[(&str, &str)]) -> Result<()>
         .await?;
         let version = sql::value(pooler.address, "SHOW server_version").await?;
         ensure!(
-            version.starts_with(&to) == (*order == "cutover"),
-            "after the {order} clients are on {version}"
+            version.starts_with(&to) == (*command == "cutover"),
+            "after the {command} clients are on {version}"
         );
     }
     let written = clients.written();
-    clients.end().await?;
+    clients.finish().await?;
     let found: u64 = sql::value(pooler.address, "SELECT count(*) FROM pooled")
         .await?
         .parse()?;

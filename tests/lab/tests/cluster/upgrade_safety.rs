@@ -1,8 +1,8 @@
 //! Tests that clients switch only to a cluster that has every acknowledged row and the same database settings.
 
-use crate::scene::{RECOVERY, Scene, refused, until_value};
-use crate::upgrade_rig::{
-    before_an_upgrade, locally, new_servers, start, two_versions, until_phase, writable,
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, expect_error_id, wait_for_value};
+use crate::upgrade_fixture::{
+    upgradable_cluster, query_via_socket, new_servers, start_upgrade, two_versions, wait_for_phase, writable_server,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Node, processes, sql, wait_until};
@@ -15,8 +15,8 @@ const TABLES: &str = "CREATE TABLE goods (id serial PRIMARY KEY, t text, amount 
 const INSERT: &str = "INSERT INTO goods (t) SELECT 'same' FROM generate_series(1, 100)";
 
 async fn until_locally(lab: &Lab, node: &Node, port: u16, query: &str, expected: &str) -> Result<()> {
-    wait_until(query, RECOVERY, || async {
-        let found = locally(lab, node, port, query)?;
+    wait_until(query, RECOVERY_TIMEOUT, || async {
+        let found = query_via_socket(lab, node, port, query)?;
         ensure!(found == expected, "{found}");
         Ok(())
     })
@@ -31,7 +31,7 @@ async fn subscriber_loses_rows(
     publisher: SocketAddr,
 ) -> Result<()> {
     let (lab, node) = (&cluster.lab().clone(), cluster.node(name));
-    let sender = locally(
+    let sender = query_via_socket(
         lab,
         node,
         port,
@@ -53,10 +53,10 @@ async fn subscriber_loses_rows(
         "SELECT count(*) FROM pg_stat_activity WHERE backend_type LIKE 'logical%' AND wait_event = 'SyncRep'";
     wait_until(
         "the subscriber confirms the rows or waits for its standby",
-        RECOVERY,
+        RECOVERY_TIMEOUT,
         || async {
             ensure!(
-                sql::value(publisher, &confirmed).await? == "t" || locally(lab, node, port, blocked)? == "1"
+                sql::value(publisher, &confirmed).await? == "t" || query_via_socket(lab, node, port, blocked)? == "1"
             );
             Ok(())
         },
@@ -72,20 +72,20 @@ async fn subscriber_loses_rows(
 }
 
 /// Starts an upgrade whose old primary is on n2 and whose new primary is on n1.
-async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Scene, SocketAddr)> {
-    let scene = Scene::start(lab, "gap", |cluster| before_an_upgrade(cluster, old)).await?;
-    scene
+async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Fixture, SocketAddr)> {
+    let fixture = Fixture::start(lab, "gap", |cluster| upgradable_cluster(cluster, old)).await?;
+    fixture
         .cluster
         .pgctl_ok(&["switchover", "--to", "n2", "--yes"])
         .await?;
-    let primary = scene.cluster.node("n2").pg_address()?;
+    let primary = fixture.cluster.node("n2").pg_address()?;
     sql::query(primary, TABLES).await?;
-    start(&scene, new, &[]).await?;
-    until_phase(&scene, "following").await?;
-    let agent = new_servers(&[scene.cluster.node("n1").peer_address()])[0].to_string();
-    wait_until("the new cluster's standby is synchronous", RECOVERY, || async {
+    start_upgrade(&fixture, new, &[]).await?;
+    wait_for_phase(&fixture, "following").await?;
+    let agent = new_servers(&[fixture.cluster.node("n1").peer_address()])[0].to_string();
+    wait_until("the new cluster's standby is synchronous", RECOVERY_TIMEOUT, || async {
         let status: serde_json::Value = serde_json::from_str(
-            &scene
+            &fixture
                 .cluster
                 .pgctl_ok(&["status", "-o", "json", "--endpoint", &agent])
                 .await?,
@@ -97,26 +97,26 @@ async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Sc
         Ok(())
     })
     .await?;
-    Ok((scene, primary))
+    Ok((fixture, primary))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut scene, primary) = following_across_nodes(&lab, old, new).await?;
+    let (mut fixture, primary) = following_across_nodes(&lab, old, new).await?;
     // Make the subscription asynchronous, as under heavy load or in an upgrade that an earlier release started.
-    locally(
+    query_via_socket(
         &lab,
-        scene.cluster.node("n1"),
+        fixture.cluster.node("n1"),
         5433,
         "SET application_name = 'pgctl-upgrade'; ALTER SUBSCRIPTION pgctl_upgrade SET (synchronous_commit = off)",
     )?;
-    subscriber_loses_rows(&mut scene.cluster, "n1", 5433, primary).await?;
-    until_locally(&lab, scene.cluster.node("n2"), 5433, COUNT, "100").await?;
-    until_phase(&scene, "following").await?;
-    scene.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
-    let serving = writable(&new_servers(&scene.cluster.pg_addresses())).await?;
+    subscriber_loses_rows(&mut fixture.cluster, "n1", 5433, primary).await?;
+    until_locally(&lab, fixture.cluster.node("n2"), 5433, COUNT, "100").await?;
+    wait_for_phase(&fixture, "following").await?;
+    fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
+    let serving = writable_server(&new_servers(&fixture.cluster.pg_addresses())).await?;
     assert_eq!(sql::value(serving, COUNT).await?, "100");
     Ok(())
 }
@@ -125,38 +125,38 @@ async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<
 async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut scene, _) = following_across_nodes(&lab, old, new).await?;
-    let olds = scene.cluster.pg_addresses();
-    scene.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
-    let primary = writable(&new_servers(&olds)).await?;
-    until_value(
+    let (mut fixture, _) = following_across_nodes(&lab, old, new).await?;
+    let old_servers = fixture.cluster.pg_addresses();
+    fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
+    let primary = writable_server(&new_servers(&old_servers)).await?;
+    wait_for_value(
         primary,
         "SELECT active FROM pg_replication_slots WHERE slot_type = 'logical'",
         "t",
     )
     .await?;
     let mode = "SELECT obj_description('pgctl_upgrade.mark'::regclass)::json ->> 'commits'";
-    until_locally(&lab, scene.cluster.node("n2"), 5432, mode, "synchronous").await?;
-    subscriber_loses_rows(&mut scene.cluster, "n2", 5432, primary).await?;
-    scene.cluster.pgctl_ok(&["upgrade", "rollback", "--yes"]).await?;
-    assert_eq!(sql::value(writable(&olds).await?, COUNT).await?, "100");
+    until_locally(&lab, fixture.cluster.node("n2"), 5432, mode, "synchronous").await?;
+    subscriber_loses_rows(&mut fixture.cluster, "n2", 5432, primary).await?;
+    fixture.cluster.pgctl_ok(&["upgrade", "rollback", "--yes"]).await?;
+    assert_eq!(sql::value(writable_server(&old_servers).await?, COUNT).await?, "100");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn database_settings_move_with_the_clients_and_compare_reads_whole_rows() -> Result<()> {
+async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
     const SETTINGS: &str = "SELECT datname, datconnlimit, setrole::regrole::text, unnest(setconfig) \
         FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase ORDER BY 1, 3, 4";
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let scene = Scene::start(&lab, "settings", |cluster| {
+    let fixture = Fixture::start(&lab, "settings", |cluster| {
         cluster
             .postgres(old)
             .data_nodes(1)
             .parameter("wal_level", "logical")
     })
     .await?;
-    let (cluster, first) = (&scene.cluster, scene.cluster.node("n1").pg_address()?);
+    let (cluster, first) = (&fixture.cluster, fixture.cluster.node("n1").pg_address()?);
     let second = new_servers(&[first])[0];
     let before = r#"CREATE ROLE report; ALTER DATABASE "my app" SET timezone = 'Asia/Tokyo';
         ALTER DATABASE "my app" SET default_transaction_read_only = on; ALTER DATABASE postgres SET work_mem = '5MB';
@@ -169,9 +169,9 @@ async fn database_settings_move_with_the_clients_and_compare_reads_whole_rows() 
     ] {
         sql::query(first, statement).await?;
     }
-    start(&scene, new, &[]).await?;
-    until_phase(&scene, "following").await?;
-    let on_port = |port, query| locally(&lab, cluster.node("n1"), port, query);
+    start_upgrade(&fixture, new, &[]).await?;
+    wait_for_phase(&fixture, "following").await?;
+    let on_port = |port, query| query_via_socket(&lab, cluster.node("n1"), port, query);
     assert_eq!(on_port(5433, SETTINGS)?, on_port(5432, SETTINGS)?);
 
     let during = r#"ALTER DATABASE "my app" SET search_path = "$user", "a, ""b", public; ALTER DATABASE postgres RESET work_mem;
@@ -188,33 +188,33 @@ async fn database_settings_move_with_the_clients_and_compare_reads_whole_rows() 
         assert_eq!(sql::query(to, SETTINGS).await?, expected);
     }
 
-    scene.writer.stop().await;
+    fixture.writer.stop().await;
     cluster.pgctl_ok(&["upgrade", "compare"]).await?;
     on_port(5433, "UPDATE goods SET amount = 1 WHERE id = 1")?;
-    refused(cluster, &["upgrade", "compare"], "sides-differ").await
+    expect_error_id(cluster, &["upgrade", "compare"], "sides-differ").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgrade_adds_nothing_to_a_publication_of_all_tables_and_moves_every_row() -> Result<()> {
+async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
     const PUBLISHED: &str = "SELECT string_agg(DISTINCT schemaname::text, ',') FROM pg_publication_tables WHERE pubname = 'everything'";
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let scene = Scene::start(&lab, "published", |cluster| {
+    let fixture = Fixture::start(&lab, "published", |cluster| {
         cluster
             .postgres(old)
             .data_nodes(1)
             .parameter("wal_level", "logical")
     })
     .await?;
-    let first = scene.cluster.node("n1").pg_address()?;
+    let first = fixture.cluster.node("n1").pg_address()?;
     let second = new_servers(&[first])[0];
     sql::query(first, TABLES).await?;
     sql::query(first, "CREATE PUBLICATION everything FOR ALL TABLES").await?;
-    start(&scene, new, &[]).await?;
-    until_phase(&scene, "following").await?;
+    start_upgrade(&fixture, new, &[]).await?;
+    wait_for_phase(&fixture, "following").await?;
     let streaming = "SELECT DISTINCT substream FROM pg_subscription";
     assert_eq!(
-        locally(&lab, scene.cluster.node("n1"), second.port(), streaming)?,
+        query_via_socket(&lab, fixture.cluster.node("n1"), second.port(), streaming)?,
         "f"
     );
     for (from, to, command, rows) in [
@@ -222,21 +222,21 @@ async fn an_upgrade_adds_nothing_to_a_publication_of_all_tables_and_moves_every_
         (second, first, "rollback", "200"),
     ] {
         sql::query(from, INSERT).await?;
-        scene.cluster.pgctl_ok(&["upgrade", command, "--yes"]).await?;
+        fixture.cluster.pgctl_ok(&["upgrade", command, "--yes"]).await?;
         assert_eq!(sql::value(to, COUNT).await?, rows);
         assert_eq!(sql::value(to, PUBLISHED).await?, "public");
     }
-    scene.writer.stop().await;
-    scene.cluster.pgctl_ok(&["upgrade", "compare"]).await.map(drop)
+    fixture.writer.stop().await;
+    fixture.cluster.pgctl_ok(&["upgrade", "compare"]).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_right_after_a_rollback_does_not_empty_the_old_cluster() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut scene, primary) = following_across_nodes(&lab, old, new).await?;
+    let (mut fixture, primary) = following_across_nodes(&lab, old, new).await?;
     sql::query(primary, INSERT).await?;
-    let cluster = &mut scene.cluster;
+    let cluster = &mut fixture.cluster;
     cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
     cluster.node("n2").arm_failpoint("rollback-recorded")?;
     // The agent dies before it replies.
@@ -247,29 +247,29 @@ async fn a_failover_right_after_a_rollback_does_not_empty_the_old_cluster() -> R
         .spawn()?;
     cluster.node("n2").wait_for_failpoint("rollback-recorded").await?;
     cluster.node_mut("n2").power_off()?;
-    assert_eq!(cluster.wait_for_primary(RECOVERY).await?, "n1");
+    assert_eq!(cluster.wait_for_primary(RECOVERY_TIMEOUT).await?, "n1");
     cluster.node_mut("n2").start().await?;
-    let node = scene.cluster.node("n1");
+    let node = fixture.cluster.node("n1");
     let copied = "SELECT count(*) > 0 AND bool_and(srsubstate = 'r') FROM pg_subscription_rel";
     until_locally(&lab, node, 5433, copied, "t").await?;
-    until_phase(&scene, "following").await?;
+    wait_for_phase(&fixture, "following").await?;
     assert_eq!(sql::value(node.pg_address()?, COUNT).await?, "100");
-    assert_eq!(locally(&lab, node, 5433, COUNT)?, "100");
+    assert_eq!(query_via_socket(&lab, node, 5433, COUNT)?, "100");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_table_without_a_key_stays_writable_and_a_subscription_can_be_moved() -> Result<()> {
+async fn handles_late_keyless_table_and_user_subscription() -> Result<()> {
     const SUBSCRIBE: &str = "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION feed \
                              WITH (connect = false); ALTER SUBSCRIPTION feed ENABLE";
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (scene, primary) = following_across_nodes(&lab, old, new).await?;
-    let cluster = &scene.cluster;
+    let (fixture, primary) = following_across_nodes(&lab, old, new).await?;
+    let cluster = &fixture.cluster;
     sql::query(primary, "CREATE DATABASE model IS_TEMPLATE true").await?;
     sql::query_in(primary, "model", "CREATE TABLE keyless AS SELECT 1 AS id").await?;
     sql::query(primary, "CREATE DATABASE late TEMPLATE model").await?;
-    wait_until("the status names the table", RECOVERY, || async {
+    wait_until("the status names the table", RECOVERY_TIMEOUT, || async {
         let status = cluster.pgctl_ok(&["upgrade", "status"]).await?;
         ensure!(status.contains("keyless"), "{status}");
         Ok(())
@@ -277,16 +277,16 @@ async fn a_late_table_without_a_key_stays_writable_and_a_subscription_can_be_mov
     .await?;
     let repair = "UPDATE keyless SET id = 2; ALTER TABLE keyless ADD PRIMARY KEY (id)";
     sql::query_in(primary, "late", repair).await?;
-    until_phase(&scene, "following").await?;
+    wait_for_phase(&fixture, "following").await?;
 
     sql::query(primary, SUBSCRIBE).await?;
     let cutover = ["upgrade", "cutover", "--yes", "--accept", "subscription:*"];
     let refusal = cluster.pgctl(&cutover).await?;
-    let said = String::from_utf8_lossy(&refusal.stderr);
-    ensure!(said.contains("enabled-subscription:postgres:feed"), "{refusal:?}");
+    let stderr = String::from_utf8_lossy(&refusal.stderr);
+    ensure!(stderr.contains("enabled-subscription:postgres:feed"), "{refusal:?}");
     sql::query(primary, "ALTER SUBSCRIPTION feed DISABLE").await?;
     cluster.pgctl_ok(&cutover).await?;
-    let serving = writable(&new_servers(&cluster.pg_addresses())).await?;
+    let serving = writable_server(&new_servers(&cluster.pg_addresses())).await?;
     sql::query(serving, SUBSCRIBE).await?;
     let removal = "ALTER SUBSCRIPTION feed DISABLE; ALTER SUBSCRIPTION feed SET (slot_name = NONE); \
                    DROP SUBSCRIPTION feed";

@@ -1,7 +1,7 @@
 //! Tests two consecutive major upgrades of one cluster, with different methods.
 
-use crate::scene::Scene;
-use crate::upgrade_rig::{before_an_upgrade, is_replaced_by, led, logs, start, until_phase, writable};
+use crate::fixture::Fixture;
+use crate::upgrade_fixture::{upgradable_cluster, ensure_replaced_by, switch_clusters, logs, start_upgrade, wait_for_phase, writable_server};
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, binaries, sql, verify};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 const SCHEMA: &str = "ALTER TABLE lab_writes REPLICA IDENTITY FULL; CREATE EXTENSION pg_stat_statements; CREATE EXTENSION btree_gist;
     DO $$ BEGIN FOR n IN 1..150 LOOP EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY)', n); END LOOP; END $$";
 
-fn version(major: u32) -> Result<PathBuf> {
+fn bin_dir_for(major: u32) -> Result<PathBuf> {
     let all = std::env::var("PGCTL_TEST_PG_ALL_BINDIRS").context("run this with scripts/run-tests")?;
     let mut dirs = all.split(':').map(PathBuf::from);
     dirs.find(|dir| binaries::major_version(dir) == major)
@@ -20,31 +20,31 @@ fn version(major: u32) -> Result<PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_upgraded_twice_in_a_row() -> Result<()> {
     let lab = Lab::with_hosts()?;
-    let old = version(15)?;
-    let scene = Scene::start(&lab, "twice", |cluster| before_an_upgrade(cluster, &old)).await?;
-    let addresses = scene.cluster.pg_addresses();
-    sql::query(writable(&addresses).await?, SCHEMA).await?;
+    let old = bin_dir_for(15)?;
+    let fixture = Fixture::start(&lab, "twice", |cluster| upgradable_cluster(cluster, &old)).await?;
+    let addresses = fixture.cluster.pg_addresses();
+    sql::query(writable_server(&addresses).await?, SCHEMA).await?;
     for (major, options) in [(17, &["--replace"][..]), (18, &["--replace", "--copy-files"])] {
-        start(&scene, &version(major)?, options).await?;
-        until_phase(&scene, "following").await?;
-        scene.cluster.pgctl_ok(&["upgrade", "compare"]).await?;
-        led(&scene, "cutover", "switched").await?;
-        let finished = scene.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await;
-        finished.with_context(|| logs(&scene))?;
-        is_replaced_by(&scene, major).await?;
+        start_upgrade(&fixture, &bin_dir_for(major)?, options).await?;
+        wait_for_phase(&fixture, "following").await?;
+        fixture.cluster.pgctl_ok(&["upgrade", "compare"]).await?;
+        switch_clusters(&fixture, "cutover", "switched").await?;
+        let finished = fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await;
+        finished.with_context(|| logs(&fixture))?;
+        ensure_replaced_by(&fixture, major).await?;
         let state = "SELECT concat_ws(' ', current_setting('server_version_num')::int / 10000, to_regrole('pgctl_upgrade'), \
                      (SELECT min(name) FROM pg_available_extensions WHERE installed_version <> default_version))";
-        let state = sql::value(writable(&addresses).await?, state).await?;
+        let state = sql::value(writable_server(&addresses).await?, state).await?;
         ensure!(state == major.to_string(), "{state}");
     }
-    let verdict = verify(writable(&addresses).await?, &scene.writer.stop().await).await?;
+    let verdict = verify(writable_server(&addresses).await?, &fixture.writer.stop().await).await?;
     ensure!(verdict.is_clean(), "{verdict:?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_file_methods_work_from_17_with_a_logical_slot_and_a_raised_limit() -> Result<()> {
-    let (old, new) = (version(17)?, version(18)?);
+async fn file_methods_keep_logical_slot_and_raised_limit() -> Result<()> {
+    let (old, new) = (bin_dir_for(17)?, bin_dir_for(18)?);
     let lab = Lab::with_hosts()?;
     let mut cluster = lab::Cluster::builder(&lab, "slots")
         .postgres(&old)
@@ -53,13 +53,13 @@ async fn both_file_methods_work_from_17_with_a_logical_slot_and_a_raised_limit()
         .parameter("wal_level", "logical")
         .build()?;
     cluster.start().await?;
-    cluster.wait_for_primary(crate::scene::RECOVERY).await?;
+    cluster.wait_for_primary(crate::fixture::RECOVERY_TIMEOUT).await?;
     let address = cluster.node("n1").pg_address()?;
     // PostgreSQL 17 rejects `ALTER SYSTEM` under the agent, but an adopted server can already have this file.
-    let auto = cluster.node("n1").data_dir()?.join("postgresql.auto.conf");
-    std::fs::write(auto, "max_locks_per_transaction = 200\n")?;
+    let auto_conf = cluster.node("n1").data_dir()?.join("postgresql.auto.conf");
+    std::fs::write(auto_conf, "max_locks_per_transaction = 200\n")?;
     cluster.node_mut("n1").power_off()?;
-    let scene = Scene::of(cluster).await?;
+    let fixture = Fixture::from_cluster(cluster).await?;
     ensure!(sql::value(address, "SHOW max_locks_per_transaction").await? == "200");
     sql::query(address, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     sql::query(address, "CREATE DATABASE app").await?;
@@ -69,13 +69,13 @@ async fn both_file_methods_work_from_17_with_a_logical_slot_and_a_raised_limit()
         "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
     )
     .await?;
-    start(&scene, &new, &["--copy-files"]).await?;
-    until_phase(&scene, "following").await?;
-    scene.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;
+    start_upgrade(&fixture, &new, &["--copy-files"]).await?;
+    wait_for_phase(&fixture, "following").await?;
+    fixture.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;
 
-    start(&scene, &new, &["--pg-upgrade"]).await?;
-    until_phase(&scene, "ready").await?;
-    let Scene { cluster, writer, .. } = scene;
+    start_upgrade(&fixture, &new, &["--pg-upgrade"]).await?;
+    wait_for_phase(&fixture, "ready").await?;
+    let Fixture { cluster, writer, .. } = fixture;
     writer.stop().await;
     sql::query_in(
         address,
@@ -84,7 +84,7 @@ async fn both_file_methods_work_from_17_with_a_logical_slot_and_a_raised_limit()
     )
     .await?;
     cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
-    let serving = writable(&crate::upgrade_rig::new_servers(&[address])).await?;
+    let serving = writable_server(&crate::upgrade_fixture::new_servers(&[address])).await?;
     ensure!(
         sql::value(
             serving,

@@ -1,7 +1,7 @@
 //! Tests that a command returns only when the next command can see its effect, at any agent. These tests must not wait
 //! or retry.
 
-use crate::scene::{in_sync, refused};
+use crate::fixture::{start_in_sync, expect_error_id};
 use anyhow::{Context, Result};
 use lab::{Cluster, Lab, sql};
 use nix::sys::signal::Signal;
@@ -38,7 +38,7 @@ async fn every_server_has(cluster: &Cluster, setting: &str, expected: &str) -> R
 async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "script").build()?;
-    in_sync(&mut cluster).await?;
+    start_in_sync(&mut cluster).await?;
     cluster
         .pgctl_ok(&["config", "set", "postgres.work_mem=7MB"])
         .await?;
@@ -55,7 +55,7 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", "postgres.shared_buffers=48MB"])
         .await?;
-    refused(&cluster, &RESTART, "setting-overridden").await?;
+    expect_error_id(&cluster, &RESTART, "setting-overridden").await?;
 
     for target in ["n1", "n2", "n1"] {
         cluster.pgctl_ok(&["switchover", "--to", target, "--yes"]).await?;
@@ -91,7 +91,7 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", "postgres.wal_buffers=3MB"])
         .await?;
-    refused(
+    expect_error_id(
         &cluster,
         &[&RESTART[..], &["n3"]].concat(),
         "settings-not-applied",

@@ -1,10 +1,10 @@
 //! Tests WAL fetching by standbys: a lagging standby catches up without a reinitialization, and a hung store blocks
 //! nothing.
 
-use crate::archive::{archived_up_to_now, newest_segment, place};
-use crate::orders::events;
-use crate::rejoin::{diverge, the_table_is_nowhere};
-use crate::scene::{RECOVERY, Scene, check, written};
+use crate::archive::{wait_until_archived, newest_segment, create_repository_dir};
+use crate::cli_helpers::events;
+use crate::rejoin::{diverge, ensure_diverged_table_is_gone};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, sql, wait_until};
 use scripted_store::ScriptedStore;
@@ -19,32 +19,32 @@ const SEGMENTS: usize = 26;
 async fn wal_status(cluster: &Cluster, node: &str) -> Result<Value> {
     let all: Value = serde_json::from_str(&cluster.pgctl_ok(&["wal", "status", "-o", "json"]).await?)?;
     let all = all.as_array().context("a list")?;
-    let of_node = all.iter().find(|status| status["node"] == node);
-    of_node
+    let node_status = all.iter().find(|status| status["node"] == node);
+    node_status
         .cloned()
         .with_context(|| format!("no answer of {node}: {all:?}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() -> Result<()> {
+async fn lagging_standby_catches_up_from_archive() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
-    let far = ScriptedStore::start(lab.our_address()).await?;
+    let repository = create_repository_dir(&lab)?;
+    let remote_store = ScriptedStore::start(lab.client_address()).await?;
     let cluster = Cluster::builder(&lab, "behind")
         .repository(&repository)
-        .bucket("far", &far.endpoint())
+        .bucket("far", &remote_store.endpoint())
         .parameter("max_wal_size", "64MB")
         .parameter("min_wal_size", "32MB")
         .build()?;
-    let mut scene = Scene::of(cluster).await?;
-    scene
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    fixture
         .cluster
         .pgctl_ok(&["config", "set", "slot_budget_bytes=67108864"])
         .await?;
-    let late = scene.others[1].clone();
-    scene.cluster.node_mut(&late).power_off()?;
-    let primary = scene.cluster.node(&scene.first).pg_address()?;
-    let begun_at = sql::value(primary, "SELECT pg_walfile_name(pg_current_wal_lsn())").await?;
+    let lagging = fixture.standbys[1].clone();
+    fixture.cluster.node_mut(&lagging).power_off()?;
+    let primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    let start_segment = sql::value(primary, "SELECT pg_walfile_name(pg_current_wal_lsn())").await?;
     let fill_a_segment = async || -> Result<()> {
         sql::query(primary, "SELECT pg_logical_emit_message(true, 'lab', 'x')").await?;
         sql::query(primary, "SELECT pg_switch_wal()").await?;
@@ -53,50 +53,50 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
     for _ in 0..SEGMENTS {
         fill_a_segment().await?;
     }
-    let running = [scene.first.clone(), scene.others[0].clone()];
-    let let_go = async |segment: &str| -> Result<()> {
+    let running = [fixture.first_primary.clone(), fixture.standbys[0].clone()];
+    let wait_until_recycled = async |segment: &str| -> Result<()> {
         for name in &running {
-            let address = scene.cluster.node(name).pg_address()?;
-            let folder = scene.cluster.node(name).data_dir()?.join("pg_wal");
-            wait_until(&format!("{name} has removed {segment}"), RECOVERY, || async {
+            let address = fixture.cluster.node(name).pg_address()?;
+            let dir = fixture.cluster.node(name).data_dir()?.join("pg_wal");
+            wait_until(&format!("{name} has removed {segment}"), RECOVERY_TIMEOUT, || async {
                 // A standby removes WAL relative to the newest checkpoint that it has replayed, and its slots' limit is
                 // counted from there.
                 fill_a_segment().await?;
                 for address in [primary, address] {
                     sql::query(address, "CHECKPOINT").await?;
                 }
-                ensure!(!folder.join(segment).exists(), "it is still there");
+                ensure!(!dir.join(segment).exists(), "it is still there");
                 Ok(())
             })
             .await?;
         }
         Ok(())
     };
-    let_go(&begun_at).await?;
+    wait_until_recycled(&start_segment).await?;
     // Damage a required segment in the repository that is tried first.
-    let folder = newest_segment(&repository)?
+    let dir = newest_segment(&repository)?
         .parent()
         .context("a folder")?
         .to_owned();
-    let mut names: Vec<PathBuf> = fs::read_dir(&folder)?
+    let mut names: Vec<PathBuf> = fs::read_dir(&dir)?
         .map(|it| Ok(it?.path()))
         .collect::<Result<_>>()?;
     names.sort();
-    let begun = names
+    let start_index = names
         .iter()
-        .position(|name| name.ends_with(&begun_at))
+        .position(|name| name.ends_with(&start_segment))
         .context("it is archived")?;
-    let needed = &names[begun + 3];
+    let needed = &names[start_index + 3];
     // Peers are tried before repositories, so the segment must be gone from them.
     let name = needed.file_name().and_then(|name| name.to_str());
-    let_go(name.context("a name")?).await?;
+    wait_until_recycled(name.context("a name")?).await?;
     let mut damaged = fs::read(needed)?;
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
     fs::write(needed, &damaged)?;
-    scene.cluster.node_mut(&late).start().await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    wait_until("the damaged segment is repaired", RECOVERY, || async {
+    fixture.cluster.node_mut(&lagging).start().await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    wait_until("the damaged segment is repaired", RECOVERY_TIMEOUT, || async {
         ensure!(
             fs::read(needed).is_ok_and(|now| now != damaged),
             "it is as it was"
@@ -104,42 +104,42 @@ async fn a_standby_whose_wal_is_gone_on_the_primary_comes_back_by_the_archive() 
         Ok(())
     })
     .await?;
-    let config = scene.cluster.config_of("n1");
+    let config = fixture.cluster.config_path("n1");
     let verify = ["backup", "verify", "--repository", "main", "--config", &config];
-    scene.cluster.pgctl_ok(&verify).await?;
-    let status = wal_status(&scene.cluster, &late).await?;
+    fixture.cluster.pgctl_ok(&verify).await?;
+    let status = wal_status(&fixture.cluster, &lagging).await?;
     let fetched = |field: &str| status[field].as_u64().unwrap_or(0);
     ensure!(
         fetched("fetched_from_repositories") >= 5,
         "it did not come back by the archive: {status}"
     );
-    let log = fs::read_to_string(scene.cluster.node(&late).log_path())?;
+    let log = fs::read_to_string(fixture.cluster.node(&lagging).log_path())?;
     let copies = log.matches("started job=\"base backup\"").count();
     ensure!(copies == 1, "the standby was reinitialized: {copies} copies in total");
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_hangs_does_not_hold_a_failover_up() -> Result<()> {
+async fn hung_store_does_not_delay_failover() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     // This listener accepts every connection and never responds.
-    let hung = TcpListener::bind((lab.our_address(), 0))?;
+    let hung = TcpListener::bind((lab.client_address(), 0))?;
     let cluster = Cluster::builder(&lab, "hungstore")
         .timing("lan-fast")
         .repository(&repository)
         .bucket("far", &format!("http://{}", hung.local_addr()?))
         .build()?;
-    let mut scene = Scene::of(cluster).await?;
-    let first = scene.first.clone();
-    let off: Mono = scene.cluster.node_mut(&first).power_off()?;
-    let second = scene.writable_after(off).await?;
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    let first = fixture.first_primary.clone();
+    let off: Mono = fixture.cluster.node_mut(&first).power_off()?;
+    let second = fixture.writable_after(off).await?;
     ensure!(second != first, "a node without power cannot be the primary");
     // The other standby follows the new primary, which is enough for commits to continue.
-    scene.writer.wait_for_acks(50, RECOVERY).await?;
-    let history = written(scene.writer).await?;
-    check(&scene.cluster, &second, &history).await?;
+    fixture.writer.wait_for_acks(50, RECOVERY_TIMEOUT).await?;
+    let history = stop_writer(fixture.writer).await?;
+    check_history(&fixture.cluster, &second, &history).await?;
     // The failover completed without any response from the store. The agent's `archive_standalone` tests show that a
     // standby's requests do not wait for a store timeout either.
     hung.set_nonblocking(true)?;
@@ -150,72 +150,72 @@ async fn a_store_that_hangs_does_not_hold_a_failover_up() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_data_is_restored_from_a_backup() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     let cluster = Cluster::builder(&lab, "lostdata")
         .repository(&repository)
         .build()?;
-    let mut scene = Scene::of(cluster).await?;
-    scene.cluster.pgctl_ok(&["backup", "create"]).await?;
-    scene.writer.wait_for_acks(50, RECOVERY).await?;
-    let lost = scene.others[1].clone();
-    scene.cluster.node_mut(&lost).power_off()?;
-    fs::remove_dir_all(scene.cluster.node(&lost).data_dir()?)?;
-    scene.cluster.node_mut(&lost).start().await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    let told = events(&scene.cluster, "restored-from-backup").await?;
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
+    fixture.writer.wait_for_acks(50, RECOVERY_TIMEOUT).await?;
+    let lost = fixture.standbys[1].clone();
+    fixture.cluster.node_mut(&lost).power_off()?;
+    fs::remove_dir_all(fixture.cluster.node(&lost).data_dir()?)?;
+    fixture.cluster.node_mut(&lost).start().await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let messages = events(&fixture.cluster, "restored-from-backup").await?;
     ensure!(
-        told.len() == 1 && told[0].starts_with(&lost),
-        "{told:?}\n{}",
-        scene.cluster.node(&lost).log_tail(30)
+        messages.len() == 1 && messages[0].starts_with(&lost),
+        "{messages:?}\n{}",
+        fixture.cluster.node(&lost).log_tail(30)
     );
     // Without a readable repository, the node is copied from another standby.
-    scene.cluster.node_mut(&lost).power_off()?;
-    fs::remove_dir_all(scene.cluster.node(&lost).data_dir()?)?;
+    fixture.cluster.node_mut(&lost).power_off()?;
+    fs::remove_dir_all(fixture.cluster.node(&lost).data_dir()?)?;
     fs::rename(&repository, repository.with_extension("away"))?;
-    scene.cluster.node_mut(&lost).start().await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    let log = fs::read_to_string(scene.cluster.node(&lost).log_path())?;
+    fixture.cluster.node_mut(&lost).start().await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let log = fs::read_to_string(fixture.cluster.node(&lost).log_path())?;
     let from = log
         .lines()
         .rfind(|line| line.contains("base backup from a running server"));
     let from = from.context("it was not copied")?;
-    let other = scene.cluster.node(&scene.others[0]).pg_address()?;
+    let other = fixture.cluster.node(&fixture.standbys[0]).pg_address()?;
     ensure!(
         from.contains(&other.port().to_string()),
         "it was copied from the primary: {from}"
     );
     fs::rename(repository.with_extension("away"), &repository)?;
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     let lab = Lab::new()?;
-    let repository = place(&lab)?;
+    let repository = create_repository_dir(&lab)?;
     let cluster = Cluster::builder(&lab, "recycled")
         .timing("lan-fast")
         .repository(&repository)
         .build()?;
-    let mut scene = Scene::of(cluster).await?;
-    let first = scene.first.clone();
-    let address = scene.cluster.node(&first).pg_address()?;
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    let first = fixture.first_primary.clone();
+    let address = fixture.cluster.node(&first).pg_address()?;
     let newest = "SELECT pg_walfile_name(pg_current_wal_lsn())";
     // The last common checkpoint is a few segments before the timelines diverge.
     sql::query(address, "CHECKPOINT").await?;
     let from = sql::value(address, newest).await?;
     for _ in 0..3 {
-        scene.writer.wait_for_acks(20, RECOVERY).await?;
+        fixture.writer.wait_for_acks(20, RECOVERY_TIMEOUT).await?;
         sql::query(address, "SELECT pg_switch_wal()").await?;
     }
-    archived_up_to_now(&scene.cluster, &first).await?;
+    wait_until_archived(&fixture.cluster, &first).await?;
     let to = sql::value(address, newest).await?;
-    diverge(&scene).await?;
+    diverge(&fixture).await?;
     // Make the node's crash recovery start after the divergence, so that it needs none of the removed segments.
     sql::query(address, "CHECKPOINT").await?;
-    let folder = scene.cluster.node(&first).data_dir()?.join("pg_wal");
+    let dir = fixture.cluster.node(&first).data_dir()?.join("pg_wal");
     let mut removed = 0;
-    for entry in fs::read_dir(&folder)?.flatten() {
+    for entry in fs::read_dir(&dir)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.len() == 24 && name >= from && name < to {
             fs::remove_file(entry.path())?;
@@ -223,20 +223,20 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
         }
     }
     ensure!(removed >= 3, "{removed} segments from {from} to {to}");
-    scene.cluster.node_mut(&first).start().await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    the_table_is_nowhere(&scene).await?;
-    let kept = events(&scene.cluster, "diverged-wal-kept").await?;
+    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    ensure_diverged_table_is_gone(&fixture).await?;
+    let kept = events(&fixture.cluster, "diverged-wal-kept").await?;
     ensure!(kept.len() == 1 && kept[0].starts_with(&first), "{kept:?}");
-    let aside = events(&scene.cluster, "data-set-aside").await?;
-    ensure!(aside.is_empty(), "the rewind failed: {aside:?}");
-    let status = wal_status(&scene.cluster, &first).await?;
+    let set_aside_events = events(&fixture.cluster, "data-set-aside").await?;
+    ensure!(set_aside_events.is_empty(), "the rewind failed: {set_aside_events:?}");
+    let status = wal_status(&fixture.cluster, &first).await?;
     let fetched = |field: &str| status[field].as_u64().unwrap_or(0);
     ensure!(
         fetched("fetched_from_repositories") + fetched("fetched_from_peers") > 0,
         "nothing was fetched: {status}"
     );
-    scene.end().await?;
+    fixture.finish().await?;
     Ok(())
 }
 
@@ -244,32 +244,32 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
 async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archiving() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "crossing")
-        .repository(&place(&lab)?)
+        .repository(&create_repository_dir(&lab)?)
         .parameter("max_wal_size", "64MB")
         .parameter("min_wal_size", "64MB")
         .build()?;
-    let first = cluster.wait_all_in_sync(RECOVERY).await?;
+    let first = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster
         .pgctl_ok(&["config", "set", "slot_budget_bytes=64MB"])
         .await?;
     let mut others = cluster.names();
     others.retain(|name| *name != first);
-    let (next, late) = (others[0].clone(), others[1].clone());
+    let (next, lagging) = (others[0].clone(), others[1].clone());
 
     // The standby then has recycled segments.
-    until_wal_is_removed(&cluster, &first, &[&late]).await?;
-    cluster.node_mut(&late).power_off()?;
+    until_wal_is_removed(&cluster, &first, &[&lagging]).await?;
+    cluster.node_mut(&lagging).power_off()?;
     let switchover = ["switchover", "--to", &next, "--yes"];
-    wait_until("the switchover succeeds", RECOVERY, || {
+    wait_until("the switchover succeeds", RECOVERY_TIMEOUT, || {
         cluster.pgctl_ok(&switchover)
     })
     .await?;
     until_wal_is_removed(&cluster, &next, &[&first, &next]).await?;
-    cluster.node_mut(&late).start().await?;
-    cluster.wait_all_in_sync(RECOVERY).await?;
-    until_wal_is_removed(&cluster, &next, &[&late]).await?;
+    cluster.node_mut(&lagging).start().await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    until_wal_is_removed(&cluster, &next, &[&lagging]).await?;
 
-    let log = fs::read_to_string(cluster.node(&late).log_path())?;
+    let log = fs::read_to_string(cluster.node(&lagging).log_path())?;
     ensure!(
         log.contains("skipping a recycled WAL segment"),
         "the standby had no recycled segment at the fork"
@@ -289,7 +289,7 @@ async fn until_wal_is_removed(cluster: &Cluster, primary: &str, nodes: &[&str]) 
     );
     for node in nodes {
         let address = cluster.node(node).pg_address()?;
-        wait_until(&format!("{node} has removed {current}"), RECOVERY, || async {
+        wait_until(&format!("{node} has removed {current}"), RECOVERY_TIMEOUT, || async {
             for _ in 0..3 {
                 sql::query(primary, "SELECT pg_logical_emit_message(true, 'lab', 'x')").await?;
                 sql::query(primary, "SELECT pg_switch_wal()").await?;

@@ -1,6 +1,6 @@
 //! Tests clusters with two data nodes, with and without a witness.
 
-use crate::scene::{RECOVERY, Scene};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Result, ensure};
 use lab::{Lab, Mono};
 use std::time::Duration;
@@ -8,78 +8,78 @@ use std::time::Duration;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_data_nodes_and_a_witness_survive_the_loss_of_the_primary() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "witness", |cluster| {
+    let mut fixture = Fixture::start(&lab, "witness", |cluster| {
         cluster.data_nodes(2).witnesses(1).timing("lan-fast")
     })
     .await?;
-    let first = scene.first.clone();
-    let off = scene.cluster.node_mut(&first).power_off()?;
-    let second = scene.writable_after(off).await?;
+    let first = fixture.first_primary.clone();
+    let off = fixture.cluster.node_mut(&first).power_off()?;
+    let second = fixture.writable_after(off).await?;
     ensure!(second != first, "a node without power cannot be the primary");
-    scene.cluster.node_mut(&first).start().await?;
-    scene.cluster.wait_in_sync(1, RECOVERY).await?;
-    scene.end().await?;
+    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_data_nodes_without_a_witness_none_takes_over_by_itself() -> Result<()> {
+async fn two_nodes_without_witness_never_fail_over() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Scene::start(&lab, "two", |cluster| cluster.data_nodes(2).timing("lan-fast")).await?;
-    let first = scene.first.clone();
-    let second = scene.others[0].clone();
-    let off = scene.cluster.node_mut(&first).power_off()?;
+    let mut fixture = Fixture::start(&lab, "two", |cluster| cluster.data_nodes(2).timing("lan-fast")).await?;
+    let first = fixture.first_primary.clone();
+    let second = fixture.standbys[0].clone();
+    let off = fixture.cluster.node_mut(&first).power_off()?;
     // Wait much longer than a failover would take. Skip the first second, in which an in-flight reply may still arrive.
-    let read = off.plus(Duration::from_secs(1));
-    let waited = scene.writer.wait_for_ack_after(read, Duration::from_secs(10));
+    let in_flight_deadline = off.plus(Duration::from_secs(1));
+    let waited = fixture.writer.wait_for_ack_after(in_flight_deadline, Duration::from_secs(10));
     ensure!(waited.await.is_err(), "one of two is no majority");
-    let refused = scene
+    let refused = fixture
         .cluster
         .pgctl(&["failover", "--to", &second, "--yes"])
         .await?;
     ensure!(!refused.status.success(), "a failover without a majority");
-    scene.cluster.node_mut(&first).start().await?;
-    scene.cluster.wait_all_in_sync(RECOVERY).await?;
-    scene.end().await?;
+    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strict_mode_lets_commits_wait_for_the_last_standby() -> Result<()> {
     let lab = Lab::new()?;
-    let shape = |cluster: lab::ClusterBuilder| cluster.data_nodes(2).witnesses(1).sync_mode("strict");
-    let mut scene = Scene::start(&lab, "strict", shape).await?;
-    let standby = scene.others[0].clone();
-    let off = scene.cluster.node_mut(&standby).power_off()?;
+    let configure = |cluster: lab::ClusterBuilder| cluster.data_nodes(2).witnesses(1).sync_mode("strict");
+    let mut fixture = Fixture::start(&lab, "strict", configure).await?;
+    let standby = fixture.standbys[0].clone();
+    let off = fixture.cluster.node_mut(&standby).power_off()?;
     // Wait longer than quorum mode would take to continue without a standby.
-    let waited = scene
+    let waited = fixture
         .writer
         .wait_for_ack_after(off.plus(Duration::from_secs(1)), Duration::from_secs(8));
     ensure!(
         waited.await.is_err(),
         "a commit was acknowledged although no standby could have it"
     );
-    scene.cluster.node_mut(&standby).start().await?;
-    scene.cluster.wait_in_sync(1, RECOVERY).await?;
-    scene.writer.wait_for_acks(100, RECOVERY).await?;
-    scene.end().await?;
+    fixture.cluster.node_mut(&standby).start().await?;
+    fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
+    fixture.writer.wait_for_acks(100, RECOVERY_TIMEOUT).await?;
+    fixture.finish().await?;
     Ok(())
 }
 
 /// The connection's own timeout is far longer than the test waits, so only the node's silence can end the wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_resume_before_the_connection_of_a_silent_standby_times_out() -> Result<()> {
+async fn writes_resume_before_silent_standby_times_out() -> Result<()> {
     let lab = Lab::with_hosts()?;
-    let shape = |cluster: lab::ClusterBuilder| {
+    let configure = |cluster: lab::ClusterBuilder| {
         let pair = cluster.data_nodes(2).witnesses(1).timing("default");
         pair.parameter("pgctl.member_timeout", "600s")
     };
-    let scene = Scene::start(&lab, "silent", shape).await?;
-    scene.cluster.isolate(&scene.others[0])?;
-    scene.writer.wait_for_ack_after(Mono::now(), RECOVERY).await?;
-    scene.writer.wait_for_acks(100, RECOVERY).await?;
-    scene.cluster.heal()?;
-    ensure!(scene.cluster.wait_in_sync(1, RECOVERY).await? == scene.first);
-    scene.end().await?;
+    let fixture = Fixture::start(&lab, "silent", configure).await?;
+    fixture.cluster.isolate(&fixture.standbys[0])?;
+    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture.writer.wait_for_acks(100, RECOVERY_TIMEOUT).await?;
+    fixture.cluster.heal()?;
+    ensure!(fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await? == fixture.first_primary);
+    fixture.finish().await?;
     Ok(())
 }

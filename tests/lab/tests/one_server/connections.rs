@@ -1,6 +1,6 @@
 //! Tests connection string options against a real server with TLS and password authentication.
 
-use crate::plain::Plain;
+use crate::plain::PlainServer;
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, binaries, sql};
 use std::fs::{self, Permissions};
@@ -8,21 +8,21 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 /// Connects with `pgctl audit`. Returns its error output, or `None` if it could connect.
-fn refused(string: &str) -> Result<Option<String>> {
-    let done = Command::new(binaries::ours("pgctl")?)
-        .args(["audit", string, "-o", "json"])
+fn connection_error(conninfo: &str) -> Result<Option<String>> {
+    let output = Command::new(binaries::pgctl_binary("pgctl")?)
+        .args(["audit", conninfo, "-o", "json"])
         .output()
         .context("cannot run pgctl")?;
     // Any report, whatever its findings, means that the connection succeeded.
-    let report = serde_json::from_slice::<serde_json::Value>(&done.stdout);
-    let let_in = report.is_ok_and(|report| report["findings"].is_array());
-    Ok((!let_in).then(|| String::from_utf8_lossy(&done.stderr).into_owned()))
+    let report = serde_json::from_slice::<serde_json::Value>(&output.stdout);
+    let connected = report.is_ok_and(|report| report["findings"].is_array());
+    Ok((!connected).then(|| String::from_utf8_lossy(&output.stderr).into_owned()))
 }
 
 #[tokio::test]
-async fn a_password_is_bound_to_the_certificate_and_only_the_wanted_kind_of_server_will_do() -> Result<()> {
+async fn enforces_channel_binding_and_target_session_attrs() -> Result<()> {
     let lab = Lab::new()?;
-    let server = Plain::new(&lab, "encrypted").await?;
+    let server = PlainServer::new(&lab, "encrypted").await?;
     let ip = server.address.ip().to_string();
     let key = rcgen::KeyPair::generate()?;
     let certificate = rcgen::CertificateParams::new(vec![ip.clone()])?.self_signed(&key)?;
@@ -31,7 +31,7 @@ async fn a_password_is_bound_to_the_certificate_and_only_the_wanted_kind_of_serv
         ("server.crt", certificate.pem()),
         ("server.key", key.serialize_pem()),
     ] {
-        let file = server.data().join(name);
+        let file = server.data_dir().join(name);
         fs::write(&file, text)?;
         fs::set_permissions(&file, Permissions::from_mode(0o600))?;
         nix::unistd::chown(&file, Some(user.uid), Some(user.gid))?;
@@ -42,7 +42,7 @@ async fn a_password_is_bound_to_the_certificate_and_only_the_wanted_kind_of_serv
     )
     .await?;
     fs::write(
-        server.data().join("pg_hba.conf"),
+        server.data_dir().join("pg_hba.conf"),
         "hostssl all ann all scram-sha-256\nhost all postgres all trust\n",
     )?;
     for change in ["ALTER SYSTEM SET ssl = on", "SELECT pg_reload_conf()"] {
@@ -51,14 +51,14 @@ async fn a_password_is_bound_to_the_certificate_and_only_the_wanted_kind_of_serv
 
     let root = lab.dir().join("root.crt");
     fs::write(&root, certificate.pem())?;
-    let usual = format!(
+    let base_conninfo = format!(
         "host={ip} port={} dbname=postgres user=ann password='of ann' sslmode=verify-full sslrootcert={} channel_binding=require",
         server.address.port(),
         root.display()
     );
     lab::wait_until("the server shows its certificate", lab::DEADLINE, async || {
-        let why = refused(&usual)?;
-        ensure!(why.is_none(), "{}", why.unwrap_or_default());
+        let error = connection_error(&base_conninfo)?;
+        ensure!(error.is_none(), "{}", error.unwrap_or_default());
         Ok(())
     })
     .await?;
@@ -78,11 +78,11 @@ async fn a_password_is_bound_to_the_certificate_and_only_the_wanted_kind_of_serv
         ("user=postgres", Some("channel binding")),
         ("sslmode=disable", Some("no encryption")),
     ] {
-        let why = refused(&format!("{usual} {change}"))?;
-        let said = why.as_deref().unwrap_or_default();
+        let error = connection_error(&format!("{base_conninfo} {change}"))?;
+        let message = error.as_deref().unwrap_or_default();
         ensure!(
-            why.is_some() == expected.is_some() && said.contains(expected.unwrap_or_default()),
-            "{change}: {why:?}"
+            error.is_some() == expected.is_some() && message.contains(expected.unwrap_or_default()),
+            "{change}: {error:?}"
         );
     }
     Ok(())
@@ -91,7 +91,7 @@ async fn a_password_is_bound_to_the_certificate_and_only_the_wanted_kind_of_serv
 #[tokio::test]
 async fn commands_pin_the_search_path_except_for_the_users_table_names() -> Result<()> {
     let lab = Lab::new()?;
-    let mut server = Plain::new(&lab, "path").await?;
+    let mut server = PlainServer::new(&lab, "path").await?;
     for statement in [
         "CREATE TABLE goods (id int PRIMARY KEY)",
         "CREATE SEQUENCE calls",
@@ -106,7 +106,7 @@ async fn commands_pin_the_search_path_except_for_the_users_table_names() -> Resu
     process.signal(nix::sys::signal::Signal::SIGINT)?;
     process.wait().await?;
     server.start().await?;
-    let string = format!(
+    let conninfo = format!(
         "host={} port={} user=postgres",
         server.address.ip(),
         server.address.port()
@@ -116,9 +116,9 @@ async fn commands_pin_the_search_path_except_for_the_users_table_names() -> Resu
         "publication show DSN",
         "maintenance vacuum DSN",
     ] {
-        let arguments = command.split(' ').map(|word| word.replace("DSN", &string));
-        let done = Command::new(binaries::ours("pgctl")?).args(arguments).output()?;
-        ensure!(done.status.success(), "{command}: {done:?}");
+        let arguments = command.split(' ').map(|word| word.replace("DSN", &conninfo));
+        let output = Command::new(binaries::pgctl_binary("pgctl")?).args(arguments).output()?;
+        ensure!(output.status.success(), "{command}: {output:?}");
         let called = sql::value(server.address, "SELECT is_called FROM calls").await?;
         ensure!(called == "f", "{command} called a function in schema public");
     }

@@ -1,6 +1,6 @@
 //! Tests that need only plain PostgreSQL servers. They share one binary to save link time.
 
-mod checkups;
+mod diagnostics;
 mod connections;
 mod logical;
 #[path = "../plain/mod.rs"]

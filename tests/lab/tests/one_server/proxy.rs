@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::plain::Plain;
+use crate::plain::PlainServer;
 use anyhow::{Result, ensure};
 use lab::{Backend, DEADLINE, Haproxy, Lab, sql, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -25,10 +25,10 @@ async fn health(primary: Arc<AtomicBool>) -> Result<(SocketAddr, JoinHandle<()>)
             if stream.read_line(&mut request).await.is_err() {
                 continue;
             }
-            let yes = primary.load(Ordering::Relaxed) == request.contains(" /primary ");
-            let status = if yes { "200 OK" } else { "503 Service Unavailable" };
-            let answer = format!("HTTP/1.0 {status}\r\nContent-Length: 0\r\n\r\n");
-            let _ = stream.get_mut().write_all(answer.as_bytes()).await;
+            let healthy = primary.load(Ordering::Relaxed) == request.contains(" /primary ");
+            let status = if healthy { "200 OK" } else { "503 Service Unavailable" };
+            let response = format!("HTTP/1.0 {status}\r\nContent-Length: 0\r\n\r\n");
+            let _ = stream.get_mut().write_all(response.as_bytes()).await;
         }
     });
     Ok((address, task))
@@ -36,10 +36,10 @@ async fn health(primary: Arc<AtomicBool>) -> Result<(SocketAddr, JoinHandle<()>)
 
 #[tokio::test]
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
-async fn connections_wait_for_a_primary_and_sessions_end_only_on_a_dead_node() -> Result<()> {
+async fn holds_connections_and_closes_sessions_only_for_dead_nodes() -> Result<()> {
     const PORT: &str = "SELECT inet_server_port()";
     let lab = Lab::new()?;
-    let (a, b) = (Plain::new(&lab, "a").await?, Plain::new(&lab, "b").await?);
+    let (a, b) = (PlainServer::new(&lab, "a").await?, PlainServer::new(&lab, "b").await?);
     let roles = [Arc::new(AtomicBool::new(true)), Arc::new(AtomicBool::new(false))];
     let (mut backends, mut agents) = (Vec::new(), Vec::new());
     for (server, role) in [&a, &b].into_iter().zip(&roles) {

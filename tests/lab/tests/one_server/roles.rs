@@ -1,18 +1,18 @@
 //! Tests `pgctl role` and `pgctl maintenance` against a real server.
 
-use crate::plain::Plain;
+use crate::plain::PlainServer;
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, binaries, sql};
 use std::process::Command;
 
 pub fn pgctl(args: &[&str]) -> Result<(bool, String)> {
-    let done = Command::new(binaries::ours("pgctl")?).args(args).output();
-    let done = done.with_context(|| format!("cannot run pgctl {}", args.join(" ")))?;
-    let said = [done.stdout, done.stderr].concat();
-    Ok((done.status.success(), String::from_utf8_lossy(&said).into_owned()))
+    let result = Command::new(binaries::pgctl_binary("pgctl")?).args(args).output();
+    let result = result.with_context(|| format!("cannot run pgctl {}", args.join(" ")))?;
+    let output = [result.stdout, result.stderr].concat();
+    Ok((result.status.success(), String::from_utf8_lossy(&output).into_owned()))
 }
 
-const FILE: &str = "
+const ROLES_FILE: &str = "
 [databases.shop]
 schemas = ['public', 'my sales']
 
@@ -33,8 +33,8 @@ may = 'migrate'
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
 async fn applications_get_what_they_need_and_no_more() -> Result<()> {
     let lab = Lab::new()?;
-    let server = Plain::new(&lab, "roles").await?;
-    let of = |user: &str| {
+    let server = PlainServer::new(&lab, "roles").await?;
+    let conninfo_for = |user: &str| {
         format!(
             "host={} port={} user={user} dbname=shop",
             server.address.ip(),
@@ -47,30 +47,30 @@ async fn applications_get_what_they_need_and_no_more() -> Result<()> {
     let file = lab.dir().join("roles.toml");
     std::fs::write(
         &file,
-        FILE.replace("PASSWORD", password.to_str().context("a path")?),
+        ROLES_FILE.replace("PASSWORD", password.to_str().context("a path")?),
     )?;
     let file = file.to_str().context("a path")?;
-    let string = of("postgres");
+    let conninfo = conninfo_for("postgres");
 
-    let (shown, said) = pgctl(&["role", "apply", file, &string, "--dry-run"])?;
+    let (previewed, output) = pgctl(&["role", "apply", file, &conninfo, "--dry-run"])?;
     ensure!(
-        shown && said.contains("CREATE ROLE \"shop_write\" NOLOGIN;"),
-        "{said}"
+        previewed && output.contains("CREATE ROLE \"shop_write\" NOLOGIN;"),
+        "{output}"
     );
-    ensure!(!said.contains("SCRAM"), "{said}");
+    ensure!(!output.contains("SCRAM"), "{output}");
     let roles = "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'shop%'";
     ensure!(
         sql::value(server.address, roles).await? == "0",
         "the dry run created roles"
     );
-    let (done, said) = pgctl(&["role", "apply", file, &string, "--yes"])?;
-    ensure!(done, "{said}");
-    let (done, said) = pgctl(&["role", "apply", file, &string, "--yes"])?;
-    ensure!(done && said == "roles and privileges are up to date\n", "{said}");
+    let (succeeded, output) = pgctl(&["role", "apply", file, &conninfo, "--yes"])?;
+    ensure!(succeeded, "{output}");
+    let (succeeded, output) = pgctl(&["role", "apply", file, &conninfo, "--yes"])?;
+    ensure!(succeeded && output == "roles and privileges are up to date\n", "{output}");
 
     // Objects created later belong to the shared owner role, and each login has its intended privileges on them.
     let as_user = async |user: &str, statement: &str| {
-        let (client, connection) = tokio_postgres::connect(&of(user), tokio_postgres::NoTls).await?;
+        let (client, connection) = tokio_postgres::connect(&conninfo_for(user), tokio_postgres::NoTls).await?;
         tokio::spawn(connection);
         client.batch_execute(statement).await
     };
@@ -95,18 +95,18 @@ async fn applications_get_what_they_need_and_no_more() -> Result<()> {
         "CREATE TABLE old WITH (autovacuum_enabled = off) AS SELECT 1 AS a FROM generate_series(1, 5000); DELETE FROM old",
     )
     .await?;
-    let dead = |said: &str| said.contains("shop \"public\".\"old\"");
-    let mut vacuumed = pgctl(&["maintenance", "vacuum", &string, "--database", "shop"])?;
+    let mentions_table = |output: &str| output.contains("shop \"public\".\"old\"");
+    let mut vacuumed = pgctl(&["maintenance", "vacuum", &conninfo, "--database", "shop"])?;
     // The server's statistics show the dead rows only after a delay.
     for _ in 0..100 {
-        if dead(&vacuumed.1) {
+        if mentions_table(&vacuumed.1) {
             break;
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        vacuumed = pgctl(&["maintenance", "vacuum", &string, "--database", "shop"])?;
+        vacuumed = pgctl(&["maintenance", "vacuum", &conninfo, "--database", "shop"])?;
     }
-    ensure!(vacuumed.0 && dead(&vacuumed.1), "{}", vacuumed.1);
-    let (analyzed, said) = pgctl(&["maintenance", "analyze", &string, "-o", "json"])?;
-    ensure!(analyzed && said.contains("orders"), "{said}");
+    ensure!(vacuumed.0 && mentions_table(&vacuumed.1), "{}", vacuumed.1);
+    let (analyzed, output) = pgctl(&["maintenance", "analyze", &conninfo, "-o", "json"])?;
+    ensure!(analyzed && output.contains("orders"), "{output}");
     Ok(())
 }

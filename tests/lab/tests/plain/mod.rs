@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use lab::{DEADLINE, Host, Lab, Program, binaries, sql, wait_until};
 
 /// A server without an agent, on a host of its own.
-pub struct Plain {
+pub struct PlainServer {
     lab: Lab,
     pub host: Host,
     bin_dir: PathBuf,
@@ -17,13 +17,13 @@ pub struct Plain {
     pub server: Option<Program>,
 }
 
-impl Plain {
+impl PlainServer {
     /// Powers on a host called `name`, without creating a data directory.
-    pub async fn without_data(lab: &Lab, name: &str, bin_dir: PathBuf) -> Result<Plain> {
+    pub async fn without_data(lab: &Lab, name: &str, bin_dir: PathBuf) -> Result<PlainServer> {
         let mut host = lab.host(name)?;
         let address = SocketAddr::new(IpAddr::V4(host.ip()), lab.port_for(5432)?);
         host.power_on().await?;
-        Ok(Plain {
+        Ok(PlainServer {
             lab: lab.clone(),
             host,
             bin_dir,
@@ -33,14 +33,14 @@ impl Plain {
     }
 
     /// Initializes and starts a server on a host called `name`.
-    pub async fn new(lab: &Lab, name: &str) -> Result<Plain> {
-        let mut plain = Plain::without_data(lab, name, binaries::newest_postgres()?).await?;
-        let data = plain.data().display().to_string();
+    pub async fn new(lab: &Lab, name: &str) -> Result<PlainServer> {
+        let mut plain = PlainServer::without_data(lab, name, binaries::newest_postgres()?).await?;
+        let dir = plain.data_dir().display().to_string();
         plain.run(
             "initdb",
             &[
                 "-D",
-                &data,
+                &dir,
                 "-U",
                 "postgres",
                 "-A",
@@ -49,12 +49,12 @@ impl Plain {
                 "--locale=C.UTF-8",
             ],
         )?;
-        std::fs::write(plain.data().join("pg_hba.conf"), "host all all all trust\n")?;
+        std::fs::write(plain.data_dir().join("pg_hba.conf"), "host all all all trust\n")?;
         plain.start().await?;
         Ok(plain)
     }
 
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.host.dir().join("data")
     }
 
@@ -67,11 +67,11 @@ impl Plain {
     /// Starts the server, powering its host on if necessary, and waits until it accepts connections.
     pub async fn start(&mut self) -> Result<()> {
         self.host.power_on().await?;
-        let data = self.data().display().to_string();
+        let dir = self.data_dir().display().to_string();
         let (ip, port) = (self.address.ip().to_string(), self.address.port().to_string());
         let args = [
             "-D",
-            &data,
+            &dir,
             "-c",
             "unix_socket_directories=",
             "-h",
@@ -82,11 +82,11 @@ impl Plain {
         let log = self.lab.dir().join(format!("{}.log", self.host.name()));
         let postgres = self.bin_dir.join("postgres");
         self.server = Some(self.host.run(self.lab.servers_run_as(), &log, &postgres, &args)?);
-        let up = wait_until("the server answers", DEADLINE, || {
+        let ready = wait_until("the server answers", DEADLINE, || {
             sql::value(self.address, "SELECT 1")
         })
         .await;
-        up.map(drop)
+        ready.map(drop)
             .with_context(|| std::fs::read_to_string(log).unwrap_or_default())
     }
 }

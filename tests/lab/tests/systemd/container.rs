@@ -1,8 +1,8 @@
 //! Tests agents that run as PID 1 of a container, without root, systemd, control groups or a configuration file.
 
-use super::machine::{Machine, PATIENCE};
+use super::machine::{Machine, MACHINE_TIMEOUT};
 use super::manual::repository;
-use super::site::Site;
+use super::testbed::Testbed;
 use anyhow::{Context, Result, ensure};
 use lab::wait_until;
 
@@ -53,7 +53,7 @@ fn start(machine: &Machine<'_>) -> Result<String> {
 
 /// Returns the primary's index once both standbys are in sync.
 async fn settled(machine: &Machine<'_>) -> Result<usize> {
-    wait_until("two standbys are in sync", PATIENCE, || async {
+    wait_until("two standbys are in sync", MACHINE_TIMEOUT, || async {
         let cluster: serde_json::Value =
             serde_json::from_str(&machine.run(&format!("{PGCTL} list -o json"))?)?;
         let members = cluster["members"].as_array().context("no members")?;
@@ -92,7 +92,7 @@ async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
     primary.run(&format!(
         "{first}; pkill -9 -P $first -x postgres || true; pkill -9 -P $first -xf '.*pgctl-agent'"
     ))?;
-    wait_until("the server runs again without zombies", PATIENCE, || async {
+    wait_until("the server runs again without zombies", MACHINE_TIMEOUT, || async {
         primary.run("pg_isready -h 127.0.0.1; ! ps -eo stat= | grep Z")
     })
     .await?;
@@ -101,8 +101,8 @@ async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
 
 #[tokio::test]
 async fn a_container_switches_over_when_it_is_stopped() -> Result<()> {
-    let Some(site) = Site::open()? else { return Ok(()) };
-    let mut machines = [site.machine(1)?, site.machine(2)?, site.machine(3)?];
+    let Some(testbed) = Testbed::open()? else { return Ok(()) };
+    let mut machines = [testbed.machine(1)?, testbed.machine(2)?, testbed.machine(3)?];
     for (machine, number) in machines.iter_mut().zip(1..) {
         machine.boot().await?;
         machine.write("/run-container", RUN, 0o755)?;

@@ -33,7 +33,7 @@ fn all_steps() -> Result<Vec<Step>> {
 
 /// Walks clap's command tree through `--help`, and collects every command that runs without a further subcommand.
 fn walk(path: &[String], commands: &mut BTreeSet<Vec<String>>) -> Result<()> {
-    let output = Command::new(binaries::ours("pgctl")?)
+    let output = Command::new(binaries::pgctl_binary("pgctl")?)
         .args(path)
         .arg("--help")
         .output()?;

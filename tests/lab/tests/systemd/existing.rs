@@ -1,9 +1,9 @@
 //! Tests adopting a Debian-packaged server that is in use, by running the commands of `docs/existing-server.md`
 //! verbatim.
 
-use super::machine::{Machine, PATIENCE};
+use super::machine::{Machine, MACHINE_TIMEOUT};
 use super::manual::block;
-use super::site::Site;
+use super::testbed::Testbed;
 use anyhow::{Result, ensure};
 use lab::wait_until;
 
@@ -12,10 +12,10 @@ const SECRET: &str = "/etc/pgctl/cluster.key";
 /// Prints the major version that the distribution ships.
 const VERSION: &str = "ls /usr/lib/postgresql | head -n1";
 /// The virtual IP (VIP).
-const FOLLOWS: &str = "10.0.0.100";
+const VIRTUAL_IP: &str = "10.0.0.100";
 
 /// Creates a server with typical customizations, some in an included file and some from `ALTER SYSTEM`.
-const IN_USE: &str = "
+const CREATE_EXISTING_SERVER: &str = "
 rm -rf /etc/postgresql/* # this machine's own are not the test's
 pg_createcluster $version main -- --data-checksums --locale=C.UTF-8 --encoding=UTF8 >/dev/null
 echo 'wal_level = logical' > /etc/postgresql/$version/main/conf.d/changes.conf
@@ -27,7 +27,7 @@ sudo -u postgres psql -qc \"CREATE ROLE app LOGIN PASSWORD 'x'\" -c 'CREATE DATA
 sudo -u postgres psql -qd app -c 'CREATE TABLE kept AS SELECT 42 AS answer' \
   -c \"SELECT pg_create_logical_replication_slot('reader', 'test_decoding')\" >/dev/null";
 
-fn node_file(number: u8, version: &str) -> String {
+fn node_toml(number: u8, version: &str) -> String {
     let data = match number {
         1 => format!("/var/lib/postgresql/{version}/main"),
         _ => "/var/lib/postgresql/main".to_owned(),
@@ -40,14 +40,14 @@ fn node_file(number: u8, version: &str) -> String {
          [http]\nlisten = \"10.0.0.{number}:8008\"\n\
          [postgres]\ndata_dir = \"{data}\"\nbin_dir = \"/usr/lib/postgresql/{version}/bin\"\n\
          listen = \"0.0.0.0:5432\"\nadvertise = \"10.0.0.{number}:5432\"\nhba = [\"host all all 10.0.0.0/24 trust\"]\n\
-         socket_dir = \"/run/postgresql\"\n[address]\nprimary = [\"{FOLLOWS}/24\"]\ninterface = \"host0\"\n"
+         socket_dir = \"/run/postgresql\"\n[address]\nprimary = [\"{VIRTUAL_IP}/24\"]\ninterface = \"host0\"\n"
     )
 }
 
 #[tokio::test]
-async fn a_server_that_was_there_before_becomes_the_primary() -> Result<()> {
-    let Some(site) = Site::open()? else { return Ok(()) };
-    let mut machines = [site.machine(1)?, site.machine(2)?];
+async fn existing_server_becomes_the_primary() -> Result<()> {
+    let Some(testbed) = Testbed::open()? else { return Ok(()) };
+    let mut machines = [testbed.machine(1)?, testbed.machine(2)?];
     for machine in &mut machines {
         machine.boot().await?;
     }
@@ -55,10 +55,10 @@ async fn a_server_that_was_there_before_becomes_the_primary() -> Result<()> {
     let install = block("docs/installation.md", "make install")?;
     let install = install.lines().next().unwrap_or_default();
     let version = first.run(VERSION)?.trim().to_owned();
-    first.run(&format!("version={version}{IN_USE}"))?;
+    first.run(&format!("version={version}{CREATE_EXISTING_SERVER}"))?;
     for (machine, number) in [(first, 1), (second, 2)] {
         machine.run(install)?;
-        machine.write("/etc/pgctl/node.toml", &node_file(number, &version), 0o640)?;
+        machine.write("/etc/pgctl/node.toml", &node_toml(number, &version), 0o640)?;
     }
     first.run(&format!("umask 077; pgctl secret new > {SECRET}"))?;
     second.write(SECRET, &first.run(&format!("cat {SECRET}"))?, 0o600)?;
@@ -69,8 +69,8 @@ async fn a_server_that_was_there_before_becomes_the_primary() -> Result<()> {
     for machine in [second, first] {
         machine.run(&format!("systemctl daemon-reload\n{start}"))?;
     }
-    let done = taken_over(first, second).await;
-    if done.is_err() {
+    let result = check_adoption(first, second).await;
+    if result.is_err() {
         for machine in [first, second] {
             let log = machine.run("pgctl explain; journalctl --no-pager -u pgctl-agent | tail -n 60");
             eprintln!(
@@ -80,23 +80,23 @@ async fn a_server_that_was_there_before_becomes_the_primary() -> Result<()> {
             );
         }
     }
-    done
+    result
 }
 
-fn ask(machine: &Machine<'_>, sql: &str) -> Result<String> {
-    let said = machine.run(&format!("sudo -u postgres psql -XAtd app -c \"{sql}\""));
-    said.map(|said| said.trim().to_owned())
+fn query(machine: &Machine<'_>, sql: &str) -> Result<String> {
+    let output = machine.run(&format!("sudo -u postgres psql -XAtd app -c \"{sql}\""));
+    output.map(|output| output.trim().to_owned())
 }
 
-async fn taken_over(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
-    wait_until("the other node has a copy and follows", PATIENCE, || async {
+async fn check_adoption(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
+    wait_until("the other node has a copy and follows", MACHINE_TIMEOUT, || async {
         let list = first.run("pgctl list")?;
         ensure!(list.contains("streaming"), "{list}");
         Ok(())
     })
     .await?;
     ensure!(
-        ask(first, "SELECT pg_is_in_recovery()")? == "f",
+        query(first, "SELECT pg_is_in_recovery()")? == "f",
         "n1 is not the primary"
     );
     for machine in [first, second] {
@@ -109,60 +109,60 @@ async fn taken_over(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
                 "1",
             ),
         ] {
-            let found = ask(machine, sql)?;
+            let found = query(machine, sql)?;
             ensure!(found == expected, "{}: {sql}: {found}", machine.name);
         }
     }
-    let slot = ask(
+    let slot = query(
         first,
         "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'",
     )?;
     ensure!(slot == "reader", "the slot is gone: {slot:?}");
-    is_found_by_its_address(first, second).await
+    check_virtual_ip(first, second).await
 }
 
 /// Checks that the virtual IP leads to the primary, before and after a switchover.
-async fn is_found_by_its_address(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
-    let who = format!(
-        "psql -h {FOLLOWS} -U postgres -XAtc 'SELECT inet_server_addr() IS NOT NULL, current_setting($$cluster_name$$)'"
+async fn check_virtual_ip(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
+    let connect_command = format!(
+        "psql -h {VIRTUAL_IP} -U postgres -XAtc 'SELECT inet_server_addr() IS NOT NULL, current_setting($$cluster_name$$)'"
     );
-    let is_at = async |machine: &Machine<'_>, asked: &Machine<'_>| {
-        wait_until("the address is where the primary is", PATIENCE, || async {
-            let has = machine.run("ip -brief address show dev host0")?;
-            ensure!(has.contains(FOLLOWS), "{}: {has}", machine.name);
-            asked.run(&format!("PGCONNECT_TIMEOUT=2 {who}")).map(drop)
+    let wait_for_virtual_ip = async |machine: &Machine<'_>, client: &Machine<'_>| {
+        wait_until("the address is where the primary is", MACHINE_TIMEOUT, || async {
+            let addresses = machine.run("ip -brief address show dev host0")?;
+            ensure!(addresses.contains(VIRTUAL_IP), "{}: {addresses}", machine.name);
+            client.run(&format!("PGCONNECT_TIMEOUT=2 {connect_command}")).map(drop)
         })
         .await
     };
-    is_at(first, second).await?;
+    wait_for_virtual_ip(first, second).await?;
     // Do not switch over until the standby has a copy of the logical slot.
     let read =
         "sudo -u postgres psql -Xd app -c \"SELECT pg_logical_slot_get_changes('reader', NULL, NULL)\"";
-    wait_until("n2 has a copy of the slot", PATIENCE, || async {
+    wait_until("n2 has a copy of the slot", MACHINE_TIMEOUT, || async {
         first.run(read)?;
-        let there = ask(
+        let slot_count = query(
             second,
             "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'reader'",
         )?;
-        ensure!(there == "1", "{}", first.run("pgctl explain")?);
+        ensure!(slot_count == "1", "{}", first.run("pgctl explain")?);
         Ok(())
     })
     .await?;
     first.run("pgctl switchover --to n2 --yes")?;
-    is_at(second, first).await?;
-    let left = first.run("ip -brief address show dev host0")?;
-    ensure!(!left.contains(FOLLOWS), "both have it: {left}");
+    wait_for_virtual_ip(second, first).await?;
+    let old_addresses = first.run("ip -brief address show dev host0")?;
+    ensure!(!old_addresses.contains(VIRTUAL_IP), "both have it: {old_addresses}");
     // A frozen agent cannot release the address, so the kernel must expire it.
     second.run("systemctl kill --signal=SIGSTOP --kill-whom=main pgctl-agent")?;
-    wait_until("a frozen agent has lost it", PATIENCE, || async {
-        let has = second.run("ip -brief address show dev host0")?;
-        ensure!(!has.contains(FOLLOWS), "{has}");
+    wait_until("a frozen agent has lost it", MACHINE_TIMEOUT, || async {
+        let addresses = second.run("ip -brief address show dev host0")?;
+        ensure!(!addresses.contains(VIRTUAL_IP), "{addresses}");
         Ok(())
     })
     .await?;
     // The systemd watchdog may have killed the agent by now, which is fine too.
-    let awake = second.run("systemctl kill --signal=SIGCONT --kill-whom=main pgctl-agent");
-    match awake {
+    let resumed = second.run("systemctl kill --signal=SIGCONT --kill-whom=main pgctl-agent");
+    match resumed {
         Err(why) if !format!("{why:#}").contains("No main process to kill") => Err(why),
         _ => Ok(()),
     }

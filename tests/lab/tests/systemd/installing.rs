@@ -1,9 +1,9 @@
 //! Installs three machines with the manual's commands, then tests an agent restart, an upgrade, a reboot and a power
 //! cut.
 
-use super::machine::{Machine, PATIENCE};
+use super::machine::{Machine, MACHINE_TIMEOUT};
 use super::manual::block;
-use super::site::Site;
+use super::testbed::Testbed;
 use anyhow::{Context, Result, bail, ensure};
 use lab::wait_until;
 use serde_json::Value;
@@ -13,7 +13,7 @@ const RELEASED_UNIT: &str = include_str!("released/pgctl-agent.service");
 const RELEASED_NODE: &str = include_str!("released/node.toml");
 
 /// A script that stands in for the user's editor, and adapts the sample for n1 to another node.
-const EDIT: &str = "#!/bin/sh\nexec sed -i 's/^name = \"n1\"/name = \"nNUMBER\"/; s/^listen = \"10.0.0.1:/listen = \"10.0.0.NUMBER:/; \
+const EDITOR_SCRIPT: &str = "#!/bin/sh\nexec sed -i 's/^name = \"n1\"/name = \"nNUMBER\"/; s/^listen = \"10.0.0.1:/listen = \"10.0.0.NUMBER:/; \
                     s/^secret_file.*/&\\nplaintext = \"accepted\"/' \"$1\"\n";
 
 fn json(machine: &Machine<'_>, command: &str) -> Result<Value> {
@@ -21,17 +21,17 @@ fn json(machine: &Machine<'_>, command: &str) -> Result<Value> {
 }
 
 /// Waits until there is a writable primary with two synchronous standbys. Returns the primary's index and the epoch.
-async fn settled(asked: &Machine<'_>) -> Result<(usize, u64)> {
-    wait_until("three nodes serve", PATIENCE, || async {
-        let cluster = json(asked, "pgctl list")?;
+async fn wait_until_settled(machine: &Machine<'_>) -> Result<(usize, u64)> {
+    wait_until("three nodes serve", MACHINE_TIMEOUT, || async {
+        let cluster = json(machine, "pgctl list")?;
         let members = cluster["members"].as_array().context("members")?;
-        let is = |state: &str| members.iter().filter(|member| member["state"] == state).count();
+        let count_in_state = |state: &str| members.iter().filter(|member| member["state"] == state).count();
         let in_sync = members
             .iter()
             .filter(|member| member["in_sync_set"] == true)
             .count();
-        let ready = cluster["writable"] == true && is("running") == 1 && is("streaming") == 2 && in_sync == 2;
-        ensure!(ready, "{}", asked.run("pgctl list")?);
+        let ready = cluster["writable"] == true && count_in_state("running") == 1 && count_in_state("streaming") == 2 && in_sync == 2;
+        ensure!(ready, "{}", machine.run("pgctl list")?);
         let holder = cluster["holder"].as_str().context("a holder")?;
         let index = members.iter().position(|member| member["name"] == holder);
         Ok((
@@ -48,20 +48,20 @@ fn postmaster(machine: &Machine<'_>) -> Result<String> {
 }
 
 /// Returns the cause of the newest epoch.
-fn last_cause(asked: &Machine<'_>) -> Result<String> {
-    let history = json(asked, "pgctl history --last 1")?;
+fn last_cause(machine: &Machine<'_>) -> Result<String> {
+    let history = json(machine, "pgctl history --last 1")?;
     Ok(history[0]["cause"].as_str().context("a cause")?.to_owned())
 }
 
 fn psql(machine: &Machine<'_>, sql: &str) -> Result<String> {
     // The first release put the sockets in a nonstandard directory.
-    let place = if machine.name == "n3" { "-h /run/pgctl" } else { "" };
-    let said = machine.run(&format!("sudo -u postgres psql {place} -XAtc \"{sql}\""))?;
-    Ok(said.trim().to_owned())
+    let socket_option = if machine.name == "n3" { "-h /run/pgctl" } else { "" };
+    let output = machine.run(&format!("sudo -u postgres psql {socket_option} -XAtc \"{sql}\""))?;
+    Ok(output.trim().to_owned())
 }
 
 /// Checks that the server's control group is below the unit's, so that the unit's limits apply to it.
-fn is_below_the_unit(machine: &Machine<'_>) -> Result<()> {
+fn ensure_server_in_unit_cgroup(machine: &Machine<'_>) -> Result<()> {
     let pid = postmaster(machine)?;
     let groups = machine.run(&format!("cat /proc/{pid}/cgroup"))?;
     let unified = groups
@@ -78,14 +78,14 @@ fn is_below_the_unit(machine: &Machine<'_>) -> Result<()> {
 }
 
 #[tokio::test]
-async fn three_machines_are_installed_and_live_as_the_documents_say() -> Result<()> {
-    let Some(site) = Site::open()? else { return Ok(()) };
-    let mut machines = vec![site.machine(1)?, site.machine(2)?, site.machine(3)?];
+async fn documented_installation_survives_restart_upgrade_and_reboot() -> Result<()> {
+    let Some(testbed) = Testbed::open()? else { return Ok(()) };
+    let mut machines = vec![testbed.machine(1)?, testbed.machine(2)?, testbed.machine(3)?];
     for machine in &mut machines {
         machine.boot().await?;
     }
-    let done = lives(&mut machines).await;
-    if done.is_err() {
+    let result = run_lifecycle(&mut machines).await;
+    if result.is_err() {
         for machine in &machines {
             let log = machine.run("journalctl --no-pager -u pgctl-agent | tail -n 60");
             eprintln!(
@@ -95,21 +95,21 @@ async fn three_machines_are_installed_and_live_as_the_documents_say() -> Result<
             );
         }
     }
-    done
+    result
 }
 
-async fn lives(machines: &mut [Machine<'_>]) -> Result<()> {
+async fn run_lifecycle(machines: &mut [Machine<'_>]) -> Result<()> {
     install(machines)?;
-    let (first, _) = settled(&machines[0]).await?;
+    let (first, _) = wait_until_settled(&machines[0]).await?;
     for machine in &*machines {
-        is_below_the_unit(machine)?;
+        ensure_server_in_unit_cgroup(machine)?;
     }
     psql(&machines[first], "CREATE TABLE kept (what text)")?;
-    use_it(machines, first).await?;
+    run_quick_start(machines, first).await?;
     restart(machines).await?;
     upgrade(machines).await?;
     reboot(machines).await?;
-    kill(machines).await?;
+    cut_power(machines).await?;
     log_has_priorities(machines)
 }
 
@@ -120,18 +120,18 @@ const SECRET: &str = "/etc/pgctl/cluster.key";
 fn install(machines: &[Machine<'_>]) -> Result<()> {
     let commands = block("docs/installation.md", "make install")?;
     // The secret is created on the first node and copied to the others.
-    let elsewhere: String = commands
+    let without_secret: String = commands
         .lines()
         .filter(|line| !line.contains(SECRET))
         .map(|line| format!("{line}\n"))
         .collect();
-    ensure!(elsewhere != commands, "the README makes no secret any more");
+    ensure!(without_secret != commands, "the README makes no secret any more");
     for (machine, number) in machines.iter().zip(1..) {
-        let edit = EDIT.replace("NUMBER", &number.to_string());
+        let edit = EDITOR_SCRIPT.replace("NUMBER", &number.to_string());
         machine.write("/usr/local/bin/edit-node", &edit, 0o755)?;
         if number == 3 {
             machine.write("/etc/pgctl/node.toml", RELEASED_NODE, 0o640)?;
-            let (before, after) = elsewhere
+            let (before, after) = without_secret
                 .split_once("sudo systemctl daemon-reload")
                 .context("the README loads the unit")?;
             machine.run(before)?;
@@ -141,21 +141,21 @@ fn install(machines: &[Machine<'_>]) -> Result<()> {
             machine.run(&commands)?;
         } else {
             machine.write(SECRET, &machines[0].run(&format!("cat {SECRET}"))?, 0o600)?;
-            machine.run(&elsewhere)?;
+            machine.run(&without_secret)?;
         }
     }
     Ok(())
 }
 
-async fn use_it(machines: &[Machine<'_>], primary: usize) -> Result<()> {
+async fn run_quick_start(machines: &[Machine<'_>], primary: usize) -> Result<()> {
     if primary == 1 {
         // The README switches over to n2.
         machines[0].run("pgctl switchover --to n1 --yes")?;
-        settled(&machines[0]).await?;
+        wait_until_settled(&machines[0]).await?;
     }
-    let said = machines[2].run_in_terminal(&block("README.md", "PGCTL_ENDPOINT")?)?;
-    ensure!(said.contains("target_session_attrs=read-write"), "{said}");
-    let (primary, _) = settled(&machines[2]).await?;
+    let output = machines[2].run_in_terminal(&block("README.md", "PGCTL_ENDPOINT")?)?;
+    ensure!(output.contains("target_session_attrs=read-write"), "{output}");
+    let (primary, _) = wait_until_settled(&machines[2]).await?;
     ensure!(
         primary == 1,
         "after the switchover {} is primary",
@@ -166,10 +166,10 @@ async fn use_it(machines: &[Machine<'_>], primary: usize) -> Result<()> {
 
 /// Checks that restarting the primary's agent neither restarts its server nor changes the epoch.
 async fn restart(machines: &[Machine<'_>]) -> Result<()> {
-    let (primary, epoch) = settled(&machines[0]).await?;
+    let (primary, epoch) = wait_until_settled(&machines[0]).await?;
     let server = postmaster(&machines[primary])?;
     machines[primary].run(&block("docs/operations.md", "restart")?)?;
-    let after = settled(&machines[primary]).await?;
+    let after = wait_until_settled(&machines[primary]).await?;
     ensure!(
         after == (primary, epoch),
         "a restart of its agent changed the primary: {after:?}"
@@ -178,7 +178,7 @@ async fn restart(machines: &[Machine<'_>]) -> Result<()> {
         postmaster(&machines[primary])? == server,
         "the server was restarted"
     );
-    is_below_the_unit(&machines[primary])
+    ensure_server_in_unit_cgroup(&machines[primary])
 }
 
 /// Upgrades the third node from the first release's installation. Its server must keep running.
@@ -186,17 +186,17 @@ async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
     let old = &machines[2];
     let server = postmaster(old)?;
     old.run(&block("docs/operations.md", "make install")?)?;
-    settled(old).await?;
+    wait_until_settled(old).await?;
     // Give it the secret too, then disable plaintext on all nodes, as `docs/security.md` describes.
     old.write(SECRET, &machines[0].run(&format!("cat {SECRET}"))?, 0o600)?;
     let section = format!("\n[security]\nsecret_file = \"{SECRET}\"\nplaintext = \"accepted\"\n");
     old.run(&format!(
         "printf '{section}' >> /etc/pgctl/node.toml && systemctl restart pgctl-agent"
     ))?;
-    settled(old).await?;
+    wait_until_settled(old).await?;
     for machine in machines {
         machine.run("sed -i '/^plaintext/d' /etc/pgctl/node.toml && systemctl restart pgctl-agent")?;
-        settled(machine).await?;
+        wait_until_settled(machine).await?;
     }
     ensure!(postmaster(old)? == server, "the server was restarted");
     let program = old.run("readlink /proc/$(systemctl show -P MainPID pgctl-agent)/exe")?;
@@ -209,16 +209,16 @@ async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
 
 /// Reboots the primary's machine. It must switch over first, and rejoin without a rewind or a base backup.
 async fn reboot(machines: &mut [Machine<'_>]) -> Result<()> {
-    let (primary, epoch) = settled(&machines[0]).await?;
+    let (primary, epoch) = wait_until_settled(&machines[0]).await?;
     let other = (primary + 1) % machines.len();
     psql(
         &machines[primary],
         "INSERT INTO kept VALUES ('before the reboot')",
     )?;
     machines[primary].run("systemctl reboot")?;
-    machines[primary].wait_off().await?;
+    machines[primary].wait_until_off().await?;
     machines[primary].boot().await?;
-    let (now, after) = settled(&machines[other]).await?;
+    let (now, after) = wait_until_settled(&machines[other]).await?;
     let cause = last_cause(&machines[other])?;
     ensure!(
         now != primary && after == epoch + 1 && cause == "switchover",
@@ -240,11 +240,11 @@ async fn reboot(machines: &mut [Machine<'_>]) -> Result<()> {
     Ok(())
 }
 
-async fn kill(machines: &mut [Machine<'_>]) -> Result<()> {
-    let (primary, epoch) = settled(&machines[0]).await?;
+async fn cut_power(machines: &mut [Machine<'_>]) -> Result<()> {
+    let (primary, epoch) = wait_until_settled(&machines[0]).await?;
     let other = (primary + 1) % machines.len();
     machines[primary].cut_power().await?;
-    wait_until("another node serves", PATIENCE, || async {
+    wait_until("another node serves", MACHINE_TIMEOUT, || async {
         let cluster = json(&machines[other], "pgctl list")?;
         let moved = cluster["epoch"].as_u64() > Some(epoch) && cluster["writable"] == true;
         if moved {
@@ -255,7 +255,7 @@ async fn kill(machines: &mut [Machine<'_>]) -> Result<()> {
     })
     .await?;
     machines[primary].boot().await?;
-    let (now, _) = settled(&machines[other]).await?;
+    let (now, _) = wait_until_settled(&machines[other]).await?;
     ensure!(now != primary, "the lost primary is the primary");
     ensure!(
         psql(&machines[now], "SELECT count(*) FROM kept")? == "1",
@@ -272,10 +272,10 @@ fn log_has_priorities(machines: &[Machine<'_>]) -> Result<()> {
                 "journalctl --no-pager -u pgctl-agent -o cat -p {priority}..{priority}"
             ))
         };
-        let told = log("info")?;
+        let info_log = log("info")?;
         ensure!(
-            !told.contains(" WARN ") && !told.contains(" ERROR "),
-            "no priority:\n{told}"
+            !info_log.contains(" WARN ") && !info_log.contains(" ERROR "),
+            "no priority:\n{info_log}"
         );
         warnings += log("warning")?.matches(" WARN ").count();
     }

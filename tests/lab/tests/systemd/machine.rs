@@ -1,7 +1,7 @@
 //! A test machine that boots systemd in a `systemd-nspawn` container.
 
 use super::manual::repository;
-use super::site::{Site, children_of};
+use super::testbed::{Testbed, children_of};
 use anyhow::{Context, Result, bail};
 use lab::{children, wait_until};
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// The timeout for any operation on a machine. It allows for three machines booting on two busy cores.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const MACHINE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A directory that all machines share, as with NFS.
 pub const SHARED: &str = "/mnt/shared";
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -23,12 +23,12 @@ const SUDO: &str = "#!/bin/sh\nPATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/us
                     if [ \"$1\" = -u ]; then user=$2; shift 2; exec runuser -u \"$user\" -- \"$@\"; fi\nexec \"$@\"\n";
 const SUDOEDIT: &str = "#!/bin/sh\nexec $EDITOR \"$@\"\n";
 /// A unit that assigns the machine's address before any service needs the network.
-const ADDRESS: &str = "[Unit]\nDefaultDependencies=no\nBefore=network-online.target network.target\n\
+const ADDRESS_UNIT: &str = "[Unit]\nDefaultDependencies=no\nBefore=network-online.target network.target\n\
     [Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -c 'ip address replace 10.0.0.NUMBER/24 dev host0 && ip link set host0 up'\n\
     [Install]\nWantedBy=multi-user.target network-online.target\n";
 
 pub struct Machine<'a> {
-    site: &'a Site,
+    testbed: &'a Testbed,
     pub name: String,
     number: u8,
     root: PathBuf,
@@ -44,9 +44,9 @@ struct Running {
 impl<'a> Machine<'a> {
     /// Creates a machine from an overlay of the host's disk, and removes the host's enabled services, databases and
     /// agent from it.
-    pub(super) fn new(site: &'a Site, number: u8, root: PathBuf) -> Result<Machine<'a>> {
+    pub(super) fn new(testbed: &'a Testbed, number: u8, root: PathBuf) -> Result<Machine<'a>> {
         let machine = Machine {
-            site,
+            testbed,
             name: format!("n{number}"),
             number,
             root,
@@ -68,13 +68,13 @@ impl<'a> Machine<'a> {
             root = self.root.display(),
             name = self.name
         );
-        let done = self.site.inside().args(["sh", "-c", &script]).output()?;
-        if !done.status.success() {
-            bail!("{}: {}", self.name, String::from_utf8_lossy(&done.stderr).trim());
+        let output = self.testbed.command_in_namespaces().args(["sh", "-c", &script]).output()?;
+        if !output.status.success() {
+            bail!("{}: {}", self.name, String::from_utf8_lossy(&output.stderr).trim());
         }
         self.write(
             "/etc/systemd/system/address.service",
-            &ADDRESS.replace("NUMBER", &self.number.to_string()),
+            &ADDRESS_UNIT.replace("NUMBER", &self.number.to_string()),
             0o644,
         )?;
         self.write("/usr/local/bin/sudo", SUDO, 0o755)?;
@@ -86,23 +86,23 @@ impl<'a> Machine<'a> {
         let mut source = tempfile::NamedTempFile::new()?;
         source.write_all(text.as_bytes())?;
         fs::set_permissions(source.path(), fs::Permissions::from_mode(mode))?;
-        let place = self.root.join(path.trim_start_matches('/'));
-        let done = self
-            .site
-            .inside()
+        let destination = self.root.join(path.trim_start_matches('/'));
+        let output = self
+            .testbed
+            .command_in_namespaces()
             .args(["install", "-D", "-m", &format!("{mode:o}")])
-            .args([Path::new("/dev/stdin"), &place])
+            .args([Path::new("/dev/stdin"), &destination])
             .stdin(File::open(source.path())?)
             .output()?;
-        if !done.status.success() {
-            bail!("{path}: {}", String::from_utf8_lossy(&done.stderr).trim());
+        if !output.status.success() {
+            bail!("{path}: {}", String::from_utf8_lossy(&output.stderr).trim());
         }
         Ok(())
     }
 
     /// Powers the machine on and waits until it has booted.
     pub async fn boot(&mut self) -> Result<()> {
-        let groups = self.site.groups(&self.name)?;
+        let groups = self.testbed.create_cgroups(&self.name)?;
         let enter: String = groups
             .iter()
             .map(|group| format!("echo 0 > {}/cgroup.procs && ", group.display()))
@@ -112,38 +112,38 @@ impl<'a> Machine<'a> {
              --kill-signal=SIGRTMIN+3 --machine={name} --directory={root} --network-bridge=br0 \
              --capability=CAP_IPC_LOCK,CAP_NET_ADMIN,CAP_NET_RAW,CAP_SYS_NICE,CAP_SYS_RESOURCE \
              --bind-ro={repository} --bind={shared}:{SHARED} --boot",
-            shared = self.site.shared().display(),
+            shared = self.testbed.shared().display(),
             name = self.name,
             root = self.root.display(),
             repository = repository().display()
         );
-        let mut command = self.site.inside();
+        let mut command = self.testbed.command_in_namespaces();
         command.args(["sh", "-c", &boot]);
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let nspawn = children::spawn(command)?;
         let outer = nspawn.id() as i32;
         self.running = Some(Running { nspawn, systemd: 0 });
-        let systemd = wait_until(&format!("{} has an init", self.name), PATIENCE, || async {
-            self.init_below(outer)
+        let systemd = wait_until(&format!("{} has an init", self.name), MACHINE_TIMEOUT, || async {
+            self.find_init(outer)
         })
         .await?;
         if let Some(running) = &mut self.running {
             running.systemd = systemd;
         }
-        wait_until(&format!("{} has booted", self.name), PATIENCE, || async {
+        wait_until(&format!("{} has booted", self.name), MACHINE_TIMEOUT, || async {
             // Ignore the exit code, which is 1 if unrelated units have failed.
-            let said = self.command("systemctl is-system-running")?.output()?;
-            let said = String::from_utf8_lossy(&said.stdout).trim().to_owned();
-            match said.as_str() {
+            let state = self.command("systemctl is-system-running")?.output()?;
+            let state = String::from_utf8_lossy(&state.stdout).trim().to_owned();
+            match state.as_str() {
                 "running" | "degraded" => Ok(()),
-                _ => bail!("it is {said:?}"),
+                _ => bail!("it is {state:?}"),
             }
         })
         .await
     }
 
     /// Returns the descendant of `pid` that is systemd as PID 1 of its namespace.
-    fn init_below(&self, pid: i32) -> Result<i32> {
+    fn find_init(&self, pid: i32) -> Result<i32> {
         let mut next = vec![pid];
         while let Some(pid) = next.pop() {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -182,17 +182,17 @@ impl<'a> Machine<'a> {
 
     /// Runs a script on the machine and returns its standard output.
     pub fn run(&self, script: &str) -> Result<String> {
-        let done = self.command(script)?.stdin(Stdio::null()).output()?;
-        let said = String::from_utf8_lossy(&done.stdout).into_owned();
-        if !done.status.success() {
+        let output = self.command(script)?.stdin(Stdio::null()).output()?;
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        if !output.status.success() {
             bail!(
-                "{}: {script}\n{} with\n{said}{}",
+                "{}: {script}\n{} with\n{stdout}{}",
                 self.name,
-                done.status,
-                String::from_utf8_lossy(&done.stderr)
+                output.status,
+                String::from_utf8_lossy(&output.stderr)
             );
         }
-        Ok(said)
+        Ok(stdout)
     }
 
     /// Runs a script in a terminal and answers every prompt with yes. Returns what the terminal shows.
@@ -200,7 +200,7 @@ impl<'a> Machine<'a> {
         self.write("/typed", script, 0o644)?;
         let terminal = format!(
             "PAGER=cat timeout {} script -qec 'bash -eo pipefail /typed' /dev/null",
-            PATIENCE.as_secs()
+            MACHINE_TIMEOUT.as_secs()
         );
         let mut child = self
             .command(&terminal)?
@@ -208,32 +208,32 @@ impl<'a> Machine<'a> {
             .stdout(Stdio::piped())
             .spawn()?;
         let mut keyboard = child.stdin.take().context("piped")?;
-        let mut shown = Vec::new();
+        let mut screen = Vec::new();
         for byte in std::io::BufReader::new(child.stdout.take().context("piped")?).bytes() {
-            shown.push(byte?);
-            if shown.ends_with(b"[y/N] ") {
+            screen.push(byte?);
+            if screen.ends_with(b"[y/N] ") {
                 keyboard.write_all(b"y\n")?;
             }
         }
         let status = child.wait()?;
-        let shown = String::from_utf8_lossy(&shown).replace("\r\n", "\n");
+        let screen = String::from_utf8_lossy(&screen).replace("\r\n", "\n");
         if !status.success() {
-            bail!("{}: {script}\n{status} with\n{shown}", self.name);
+            bail!("{}: {script}\n{status} with\n{screen}", self.name);
         }
-        Ok(shown)
+        Ok(screen)
     }
 
     /// Waits until the machine has powered off.
-    pub async fn wait_off(&mut self) -> Result<()> {
+    pub async fn wait_until_off(&mut self) -> Result<()> {
         let name = self.name.clone();
         let running = self
             .running
             .as_mut()
             .with_context(|| format!("{name} is off already"))?;
         let nspawn = &mut running.nspawn;
-        wait_until(&format!("{name} is off"), PATIENCE, || {
-            let ended = nspawn.try_wait();
-            async move { ended?.map(drop).context("it runs") }
+        wait_until(&format!("{name} is off"), MACHINE_TIMEOUT, || {
+            let status = nspawn.try_wait();
+            async move { status?.map(drop).context("it runs") }
         })
         .await?;
         self.running = None;
@@ -250,6 +250,6 @@ impl<'a> Machine<'a> {
             nix::unistd::Pid::from_raw(running.systemd),
             nix::sys::signal::Signal::SIGKILL,
         )?;
-        self.wait_off().await
+        self.wait_until_off().await
     }
 }

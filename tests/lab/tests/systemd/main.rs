@@ -8,5 +8,5 @@ mod machine;
 mod manual;
 mod scenario;
 mod scenario_file;
-mod site;
+mod testbed;
 mod unit;

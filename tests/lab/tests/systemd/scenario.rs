@@ -1,9 +1,9 @@
 //! Runs the files in `scenarios/` on machines that are installed as the manual describes.
 
-use super::machine::{Machine, PATIENCE, SHARED};
+use super::machine::{Machine, MACHINE_TIMEOUT, SHARED};
 use super::manual::block;
 use super::scenario_file::{Kind, Step, load};
-use super::site::Site;
+use super::testbed::Testbed;
 use anyhow::{Context, Result, bail, ensure};
 use lab::{binaries, wait_until};
 use serde_json::Value;
@@ -37,21 +37,21 @@ const SQL: &str = "#!/bin/sh\nexec sudo -u postgres psql -XAtqw -v ON_ERROR_STOP
 
 async fn run(name: &str) -> Result<()> {
     let steps = load(name)?;
-    let Some(site) = Site::open()? else { return Ok(()) };
+    let Some(testbed) = Testbed::open()? else { return Ok(()) };
     let mut machines = (1..=4)
-        .map(|number| site.machine(number))
+        .map(|number| testbed.machine(number))
         .collect::<Result<Vec<_>>>()?;
     let mut failed = Vec::new();
     for step in &steps {
-        let began = Instant::now();
+        let started = Instant::now();
         let result = execute(&mut machines, step).await;
         let title = step.script.lines().next().unwrap_or_default();
-        eprintln!("{} ({:.1?}) {title}", step.location, began.elapsed());
+        eprintln!("{} ({:.1?}) {title}", step.location, started.elapsed());
         if let Err(error) = result {
             eprintln!("FAILED {}: {error:#}", step.location);
             failed.push(&step.location);
             // Continue, to report several failures in one run, unless later steps would time out too.
-            if step.kind == Kind::Action || began.elapsed() > PATIENCE / 2 {
+            if step.kind == Kind::Action || started.elapsed() > MACHINE_TIMEOUT / 2 {
                 break;
             }
         }
@@ -92,7 +92,7 @@ async fn execute(machines: &mut [Machine<'_>], step: &Step) -> Result<()> {
 }
 
 async fn poll(attempt: impl Fn() -> Result<()>) -> Result<()> {
-    wait_until("the step succeeds", PATIENCE, || async {
+    wait_until("the step succeeds", MACHINE_TIMEOUT, || async {
         let result = attempt();
         if result.is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;

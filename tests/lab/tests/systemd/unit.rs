@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 const UNIT: &str = include_str!("../../../../deploy/systemd/pgctl-agent.service");
 
 /// Writes a copy of the unit that points to an existing program, after applying `edit`.
-fn written(dir: &Path, edit: impl Fn(String) -> String) -> Result<PathBuf> {
+fn write_unit(dir: &Path, edit: impl Fn(String) -> String) -> Result<PathBuf> {
     let program = dir.join("pgctl-agent");
     fs::write(&program, "#!/bin/sh\n")?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
@@ -30,11 +30,11 @@ fn analyze(args: &[&str], unit: &Path) -> Result<Option<Output>> {
         lab::skip("systemd-analyze", "install the systemd package");
         return Ok(None);
     }
-    let done = Command::new("/usr/bin/systemd-analyze")
+    let result = Command::new("/usr/bin/systemd-analyze")
         .args(args)
         .arg(unit)
         .output();
-    done.map(Some).context("cannot run systemd-analyze")
+    result.map(Some).context("cannot run systemd-analyze")
 }
 
 fn text(output: &Output) -> String {
@@ -46,41 +46,41 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn the_unit_is_accepted_without_a_word() -> Result<()> {
+fn unit_verifies_without_warnings() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let unit = written(dir.path(), |unit| unit)?;
-    if let Some(said) = analyze(&["verify", "--man=no"], &unit)? {
-        assert!(said.status.success(), "{}", text(&said));
-        let about_us: Vec<_> = text(&said)
+    let unit = write_unit(dir.path(), |unit| unit)?;
+    if let Some(output) = analyze(&["verify", "--man=no"], &unit)? {
+        assert!(output.status.success(), "{}", text(&output));
+        let warnings: Vec<_> = text(&output)
             .lines()
             .filter(|l| l.contains("pgctl"))
             .map(str::to_owned)
             .collect();
-        assert!(about_us.is_empty(), "{about_us:?}");
+        assert!(warnings.is_empty(), "{warnings:?}");
     }
     Ok(())
 }
 
 #[test]
-fn a_broken_unit_would_be_noticed() -> Result<()> {
+fn verification_detects_broken_unit() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let unit = written(dir.path(), |unit| unit.replace("Type=notify", "Type=notifying"))?;
-    if let Some(said) = analyze(&["verify", "--man=no"], &unit)? {
-        assert!(text(&said).contains("notifying"), "{}", text(&said));
+    let unit = write_unit(dir.path(), |unit| unit.replace("Type=notify", "Type=notifying"))?;
+    if let Some(output) = analyze(&["verify", "--man=no"], &unit)? {
+        assert!(text(&output).contains("notifying"), "{}", text(&output));
     }
     Ok(())
 }
 
 #[test]
-fn the_unit_is_not_wide_open() -> Result<()> {
+fn unit_passes_security_threshold() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let unit = written(dir.path(), |unit| unit)?;
+    let unit = write_unit(dir.path(), |unit| unit)?;
     // systemd rates exposure from 0 (locked down) to 100. Above 50, the rating is "medium" or worse.
-    if let Some(said) = analyze(
+    if let Some(output) = analyze(
         &["security", "--offline=true", "--threshold=50", "--no-pager"],
         &unit,
     )? {
-        assert!(said.status.success(), "{}", text(&said));
+        assert!(output.status.success(), "{}", text(&output));
     }
     Ok(())
 }

@@ -89,7 +89,7 @@ impl Condition {
             Condition::Restore => state.restores.running.is_some(),
             Condition::ChangeOfPrimary => state.switchover.is_some() || state.failover_order.is_some(),
             Condition::Cutover => {
-                state.stands_still().is_some()
+                state.stopped_by_upgrade().is_some()
                     || matches!(
                         upgrade,
                         Some(UpgradePhase::CuttingOver | UpgradePhase::RollingBack)
@@ -100,12 +100,12 @@ impl Condition {
                 let site = state.following.as_ref();
                 site.is_some_and(|site| site.phase == SitePhase::Stopping)
             }
-            Condition::StandbyCluster => state.follows_another_site(),
+            Condition::StandbyCluster => state.is_standby_cluster(),
             Condition::Pause => state.pause.is_some(),
         }
     }
 
-    fn refusal(self) -> Rejected {
+    fn to_error(self) -> Rejected {
         match self {
             Condition::Restore => conflict(
                 "restore-under-way",
@@ -151,7 +151,7 @@ impl ClusterState {
 
     /// Like [`ClusterState::may_start`], but applies only the rules of the cluster's feature level, because `apply`
     /// must reach the same result on every agent.
-    pub(in crate::cluster) fn admit(&self, procedure: ProcedureKind) -> Result<(), Rejected> {
+    pub(in crate::cluster) fn check_no_conflict(&self, procedure: ProcedureKind) -> Result<(), Rejected> {
         self.check_conflicts(procedure, self.level)
     }
 
@@ -162,6 +162,6 @@ impl ClusterState {
         CONDITIONS
             .into_iter()
             .find(applies)
-            .map_or(Ok(()), |condition| Err(condition.refusal()))
+            .map_or(Ok(()), |condition| Err(condition.to_error()))
     }
 }

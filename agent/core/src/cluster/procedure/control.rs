@@ -1,13 +1,13 @@
 //! The commands that apply to procedures of every kind.
 
-use super::tracking::bounded;
+use super::tracking::truncate_text;
 use super::{
     ErrorTimes, PROCEDURE_LEVEL, ProcedureKey, ProcedureKind, ProcedureRecord, Reinit, ReinitPhase, StepError,
 };
 use crate::cluster::apply::{Outcome, conflict};
 use crate::cluster::{
-    Applied, ClusterState, DutyKind, Rejected, RestartAct, RestoreAct, RolloutAct, RolloutPhase, SiteAct,
-    SwitchoverPhase, UpgradeAct, UpgradeOrder,
+    Applied, ClusterState, JobKind, Rejected, RestartCommand, RestoreCommand, RolloutCommand, RolloutPhase, SiteCommand,
+    SwitchoverPhase, UpgradeCommand, UpgradeRequest,
 };
 use crate::ids::{DataId, NodeId, RequestId};
 use crate::time::WallTime;
@@ -27,7 +27,7 @@ pub enum ProcedureControl {
 /// A change to a procedure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
-pub enum ProcedureAct {
+pub enum ProcedureCommand {
     /// An operator pauses, resumes or cancels a procedure.
     Control { id: u64, control: ProcedureControl },
     /// The runner reports the result of the last attempt at the current step.
@@ -65,7 +65,7 @@ impl ClusterState {
     pub(in crate::cluster) fn change_procedure(
         &mut self,
         request: Option<&RequestId>,
-        act: &ProcedureAct,
+        command: &ProcedureCommand,
         at: WallTime,
     ) -> Outcome {
         if self.level < PROCEDURE_LEVEL {
@@ -74,9 +74,9 @@ impl ClusterState {
                 "some agents do not support procedures; upgrade the agents listed by \"pgctl status\"",
             ));
         }
-        match act {
-            ProcedureAct::Control { id, control } => self.control(*id, *control, at),
-            ProcedureAct::Report { key, error } => {
+        match command {
+            ProcedureCommand::Control { id, control } => self.control_procedure(*id, *control, at),
+            ProcedureCommand::Report { key, error } => {
                 let error = error.as_ref().map(StepError::bounded);
                 let record = self.procedures.find_mut(key);
                 let Some(record) = record.filter(|record| record.error != error) else {
@@ -90,7 +90,7 @@ impl ClusterState {
                 record.error = error;
                 Ok(Applied::Done)
             }
-            ProcedureAct::RequestReinit {
+            ProcedureCommand::RequestReinit {
                 node,
                 delete_old_data,
             } => {
@@ -104,14 +104,14 @@ impl ClusterState {
                 };
                 self.request_reinit(*node, reinit, at)
             }
-            ProcedureAct::BeginReinit { node, request, old } => self.begin_reinit(*node, request, *old),
-            ProcedureAct::End { key, failure } => {
-                Ok(self.end(key, failure.as_deref().map(bounded).as_deref(), at))
+            ProcedureCommand::BeginReinit { node, request, old } => self.begin_reinit(*node, request, *old),
+            ProcedureCommand::End { key, failure } => {
+                Ok(self.end_procedure(key, failure.as_deref().map(truncate_text).as_deref(), at))
             }
         }
     }
 
-    fn end(&mut self, key: &ProcedureKey, failure: Option<&str>, at: WallTime) -> Applied {
+    fn end_procedure(&mut self, key: &ProcedureKey, failure: Option<&str>, at: WallTime) -> Applied {
         if let Some((node, _)) = self.reinit_of(key) {
             self.end_reinit(node, failure, at);
         } else if self
@@ -121,8 +121,8 @@ impl ClusterState {
         {
             self.procedures.rotation = None;
             match failure {
-                Some(why) => self.record(at, "passwords-not-applied", why.to_owned()),
-                None => self.record(
+                Some(why) => self.record_event(at, "passwords-not-applied", why.to_owned()),
+                None => self.record_event(
                     at,
                     "passwords-applied",
                     "all running servers use the new passwords".to_owned(),
@@ -141,7 +141,7 @@ impl ClusterState {
             .map(|(node, reinit)| (*node, reinit.phase))
     }
 
-    fn control(&mut self, id: u64, control: ProcedureControl, at: WallTime) -> Outcome {
+    fn control_procedure(&mut self, id: u64, control: ProcedureControl, at: WallTime) -> Outcome {
         let Some(record) = self
             .procedures
             .records
@@ -171,9 +171,9 @@ impl ClusterState {
     fn pause_procedure(&mut self, record: &ProcedureRecord, at: WallTime) -> Outcome {
         let id = RequestId(record.key.request.clone());
         let why = match record.key.kind {
-            ProcedureKind::Rollout => return self.rollout(None, &RolloutAct::Pause { id }, at),
-            ProcedureKind::Upgrade => return self.order_for_upgrade(UpgradeOrder::Pause, at),
-            _ if self.procedure_status(record).can_hold => return Ok(self.hold(record, true, at)),
+            ProcedureKind::Rollout => return self.change_rollout(None, &RolloutCommand::Pause { id }, at),
+            ProcedureKind::Upgrade => return self.request_upgrade_action(UpgradeRequest::Pause, at),
+            _ if self.procedure_status(record).can_pause => return Ok(self.set_paused(record, true, at)),
             ProcedureKind::Switchover
             | ProcedureKind::ManualFailover
             | ProcedureKind::SiteFollow
@@ -194,16 +194,16 @@ impl ClusterState {
                 if matches!(rollout, Some(RolloutPhase::Paused | RolloutPhase::Failed)) =>
             {
                 let id = RequestId(record.key.request.clone());
-                self.rollout(None, &RolloutAct::Resume { id }, at)?
+                self.change_rollout(None, &RolloutCommand::Resume { id }, at)?
             }
             ProcedureKind::Upgrade if self.upgrade.as_ref().is_some_and(|upgrade| upgrade.paused) => {
-                self.order_for_upgrade(UpgradeOrder::Resume, at)?
+                self.request_upgrade_action(UpgradeRequest::Resume, at)?
             }
             kind @ ProcedureKind::Reinit if record.paused => {
-                self.admit(kind)?;
-                self.hold(record, false, at)
+                self.check_no_conflict(kind)?;
+                self.set_paused(record, false, at)
             }
-            _ => self.hold(record, false, at),
+            _ => self.set_paused(record, false, at),
         };
         // The runner retries a failed step as soon as its error is cleared.
         let cleared = self
@@ -213,22 +213,22 @@ impl ClusterState {
         Ok(if cleared.is_some() { Applied::Done } else { outcome })
     }
 
-    fn hold(&mut self, record: &ProcedureRecord, paused: bool, at: WallTime) -> Applied {
-        let Some(own) = self
+    fn set_paused(&mut self, record: &ProcedureRecord, paused: bool, at: WallTime) -> Applied {
+        let Some(stored) = self
             .procedures
             .find_mut(&record.key)
-            .filter(|own| own.paused != paused)
+            .filter(|stored| stored.paused != paused)
         else {
             return Applied::Unchanged;
         };
-        own.paused = paused;
-        own.step_since = at;
+        stored.paused = paused;
+        stored.step_since = at;
         let event = if paused {
             "procedure-paused"
         } else {
             "procedure-resumed"
         };
-        self.record(
+        self.record_event(
             at,
             event,
             format!("procedure {} ({})", record.id, record.key.kind.name()),
@@ -242,46 +242,46 @@ impl ClusterState {
         let refused = |why: &str| Err(cannot("cancel", record, why));
         match record.key.kind {
             ProcedureKind::Switchover => match &self.planned_switchover {
-                Some(planned) if planned.becomes() == id => self.plan_switchover(None, CANCELED, at),
+                Some(planned) if planned.switchover_request_id() == id => self.plan_switchover(None, CANCELED, at),
                 _ => self.cancel_switchover(at),
             },
             ProcedureKind::ManualFailover | ProcedureKind::SiteFollow if self.pause.is_some() => {
                 refused("the primary may have stopped already, and a paused cluster would not replace it")
             }
-            ProcedureKind::ManualFailover => Ok(self.drop_failover_order(&id, CANCELED, at)),
+            ProcedureKind::ManualFailover => Ok(self.drop_failover_request(&id, CANCELED, at)),
             ProcedureKind::Restart => {
-                let own = self.restart.as_ref().map(|order| order.switchover());
+                let own_switchover = self.restart.as_ref().map(|restart| restart.switchover_request_id());
                 let preparing = self
                     .switchover
                     .as_ref()
                     .filter(|running| running.phase == SwitchoverPhase::Preparing);
-                if preparing.is_some_and(|running| Some(&running.request) == own.as_ref()) {
+                if preparing.is_some_and(|running| Some(&running.request) == own_switchover.as_ref()) {
                     self.cancel_switchover(at)?;
                 }
-                self.change_restart(None, &RestartAct::End { why }, at)
+                self.change_restart(None, &RestartCommand::End { why }, at)
             }
             ProcedureKind::Reinit => match self.reinit_of(&record.key) {
-                Some((_, ReinitPhase::Requested)) => Ok(self.end(&record.key, Some(CANCELED), at)),
+                Some((_, ReinitPhase::Requested)) => Ok(self.end_procedure(&record.key, Some(CANCELED), at)),
                 _ => {
                     let why = "canceled by an operator; if the data directory was already set aside, the copy continues";
-                    Ok(self.end(&record.key, Some(why), at))
+                    Ok(self.end_procedure(&record.key, Some(why), at))
                 }
             },
-            ProcedureKind::Restore => self.restore(None, &RestoreAct::Abort { why }, at),
+            ProcedureKind::Restore => self.change_restore(None, &RestoreCommand::Abort { why }, at),
             ProcedureKind::Rollout => match self.rollouts.current.as_ref().map(|rollout| rollout.phase) {
                 // A plain abort would stop an undo that is in progress.
                 Some(RolloutPhase::Aborting { .. }) => Ok(Applied::Unchanged),
-                _ => self.rollout(None, &RolloutAct::Abort { id, undo: false }, at),
+                _ => self.change_rollout(None, &RolloutCommand::Abort { id, undo: false }, at),
             },
-            ProcedureKind::Upgrade => self.order_for_upgrade(UpgradeOrder::Abort, at),
+            ProcedureKind::Upgrade => self.request_upgrade_action(UpgradeRequest::Abort, at),
             ProcedureKind::SiteFollow => {
                 // No server follows the source cluster before the stop is confirmed, which ends the procedure.
                 self.following = None;
-                self.record(at, "site-follow-canceled", why);
+                self.record_event(at, "site-follow-canceled", why);
                 Ok(Applied::Done)
             }
             ProcedureKind::SitePromote => match self.following.clone() {
-                Some(following) => self.change_site(&SiteAct::Follow { site: following.site }, at),
+                Some(following) => self.change_site(&SiteCommand::Follow { site: following.site }, at),
                 None => refused("this cluster is no longer a standby cluster"),
             },
             ProcedureKind::PasswordRotation => refused("the old passwords are no longer stored"),
@@ -289,14 +289,14 @@ impl ClusterState {
         }
     }
 
-    fn cancel_job_procedure(&mut self, record: &ProcedureRecord, kind: DutyKind, at: WallTime) -> Outcome {
+    fn cancel_job_procedure(&mut self, record: &ProcedureRecord, kind: JobKind, at: WallTime) -> Outcome {
         match self.duties.running.get(&kind).cloned() {
             Some(job) if !job.sealed => Ok(self.cancel_job(&job, CANCELED, at)),
             _ => Err(cannot("cancel", record, "its result is already being stored")),
         }
     }
 
-    fn order_for_upgrade(&mut self, order: UpgradeOrder, at: WallTime) -> Outcome {
-        self.change_upgrade(None, &UpgradeAct::Order { order }, at)
+    fn request_upgrade_action(&mut self, request: UpgradeRequest, at: WallTime) -> Outcome {
+        self.change_upgrade(None, &UpgradeCommand::Order { order: request }, at)
     }
 }

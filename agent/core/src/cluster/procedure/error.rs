@@ -50,7 +50,7 @@ impl StepError {
     pub(crate) fn bounded(&self) -> StepError {
         StepError {
             class: self.class,
-            message: super::tracking::bounded(&self.message),
+            message: super::tracking::truncate_text(&self.message),
         }
     }
 

@@ -19,7 +19,7 @@ mod status;
 mod steps;
 mod tracking;
 
-pub use control::{ProcedureAct, ProcedureControl};
+pub use control::{ProcedureCommand, ProcedureControl};
 pub use error::{ErrorClass, RECORD_ERROR_EVERY, Retry, STEP_DEADLINE, StepError};
 pub use progress::{WorkProgress, WorkUnit};
 pub use record::{

@@ -1,7 +1,7 @@
 //! The record that the replicated state keeps for a procedure of any kind.
 
 use super::{Reinit, StepError};
-use crate::cluster::DutyKind;
+use crate::cluster::JobKind;
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ pub enum ProcedureKind {
     SiteFollow,
     SitePromote,
     PasswordRotation,
-    Job(DutyKind),
+    Job(JobKind),
 }
 
 impl ProcedureKind {

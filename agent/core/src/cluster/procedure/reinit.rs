@@ -57,7 +57,7 @@ impl ClusterState {
     }
 
     pub(super) fn request_reinit(&mut self, node: NodeId, reinit: Reinit, at: WallTime) -> Outcome {
-        self.admit(ProcedureKind::Reinit)?;
+        self.check_no_conflict(ProcedureKind::Reinit)?;
         let name = self.name_of(node);
         let is_data = self
             .members
@@ -70,7 +70,7 @@ impl ClusterState {
             ));
         }
         self.procedures.reinits.insert(node, reinit);
-        self.record(
+        self.record_event(
             at,
             "reinit-requested",
             format!("node \"{name}\" will be reinitialized"),
@@ -110,8 +110,8 @@ impl ClusterState {
         let name = self.name_of(node);
         match failure {
             // Released versions of `pgctl reinit` wait for this event and prefix.
-            Some(why) => self.record(at, "reinit-failed", format!("{name}: {why}")),
-            None => self.record(
+            Some(why) => self.record_event(at, "reinit-failed", format!("{name}: {why}")),
+            None => self.record_event(
                 at,
                 "reinit-completed",
                 format!("node \"{name}\" was reinitialized and is streaming"),

@@ -23,7 +23,7 @@ pub struct ProcedureStatus {
     /// When it started, for kinds that store that.
     pub(super) since: Option<WallTime>,
     /// Whether the record's `paused` flag can delay the next step.
-    pub(super) can_hold: bool,
+    pub(super) can_pause: bool,
 }
 
 impl ProcedureStatus {
@@ -38,7 +38,7 @@ impl ProcedureStatus {
             steps: None,
             due: None,
             since: None,
-            can_hold: false,
+            can_pause: false,
         }
     }
 }
@@ -95,14 +95,14 @@ impl ClusterState {
 
     fn scheduled_switchover_status(&self) -> Option<ProcedureStatus> {
         let planned = self.planned_switchover.as_ref()?;
-        let key = ProcedureKey::new(ProcedureKind::Switchover, &planned.becomes());
+        let key = ProcedureKey::new(ProcedureKind::Switchover, &planned.switchover_request_id());
         let to = planned
             .to
             .map_or_else(|| "the best standby".to_owned(), |to| self.name_of(to));
         Some(ProcedureStatus {
             state: ProcedureState::Scheduled,
             due: Some(planned.due),
-            can_hold: true,
+            can_pause: true,
             ..ProcedureStatus::new(key, format!("to {to}"), "scheduled")
         })
     }
@@ -127,23 +127,23 @@ impl ClusterState {
     }
 
     fn failover_status(&self) -> Option<ProcedureStatus> {
-        let order = self.failover_order.as_ref()?;
-        let key = ProcedureKey::new(ProcedureKind::ManualFailover, &order.request);
+        let request = self.failover_order.as_ref()?;
+        let key = ProcedureKey::new(ProcedureKind::ManualFailover, &request.request);
         Some(ProcedureStatus {
-            since: Some(order.since),
-            ..ProcedureStatus::new(key, format!("to {}", self.name_of(order.to)), "fencing")
+            since: Some(request.since),
+            ..ProcedureStatus::new(key, format!("to {}", self.name_of(request.to)), "fencing")
         })
     }
 
     fn restart_status(&self) -> Option<ProcedureStatus> {
-        let order = self.restart.as_ref()?;
-        let key = ProcedureKey::new(ProcedureKind::Restart, &order.request);
-        let left: Vec<String> = order.left.iter().map(|node| self.name_of(*node)).collect();
+        let restart = self.restart.as_ref()?;
+        let key = ProcedureKey::new(ProcedureKind::Restart, &restart.request);
+        let remaining: Vec<String> = restart.left.iter().map(|node| self.name_of(*node)).collect();
         let record = self.procedures.find(&key);
-        let subject = record.map_or_else(|| left.join(", "), |record| record.subject.clone());
-        let total = subject.split(", ").count().max(left.len());
-        let scheduled = order.due.is_some() && order.turn.is_none() && left.len() == total;
-        let (step, state) = match order.turn {
+        let subject = record.map_or_else(|| remaining.join(", "), |record| record.subject.clone());
+        let total = subject.split(", ").count().max(remaining.len());
+        let scheduled = restart.due.is_some() && restart.turn.is_none() && remaining.len() == total;
+        let (step, state) = match restart.turn {
             Some(node) => (
                 format!("restarting {}", self.name_of(node)),
                 ProcedureState::Running,
@@ -153,11 +153,11 @@ impl ClusterState {
         };
         Some(ProcedureStatus {
             state,
-            detail: format!("remaining: {}", left.join(", ")),
-            executor: order.turn,
-            steps: Some((total - left.len(), total)),
-            due: order.due.filter(|_| scheduled),
-            can_hold: true,
+            detail: format!("remaining: {}", remaining.join(", ")),
+            executor: restart.turn,
+            steps: Some((total - remaining.len(), total)),
+            due: restart.due.filter(|_| scheduled),
+            can_pause: true,
             ..ProcedureStatus::new(key, subject, &step)
         })
     }
@@ -266,7 +266,7 @@ impl ClusterState {
             let step = if requested { "requested" } else { "copying" };
             ProcedureStatus {
                 executor: Some(*node),
-                can_hold: requested,
+                can_pause: requested,
                 ..ProcedureStatus::new(reinit.key(), self.name_of(*node), step)
             }
         })

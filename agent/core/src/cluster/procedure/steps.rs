@@ -1,6 +1,6 @@
 //! The step functions of upgrades and scheduled jobs. For rollouts, see [`crate::rollout::next_move`].
 
-use crate::cluster::{ClusterState, DutyKind, UpgradeOrder, UpgradePhase};
+use crate::cluster::{ClusterState, JobKind, UpgradeRequest, UpgradePhase};
 use crate::ids::{Epoch, NodeId};
 
 /// A step of a major upgrade, which the primary's agent executes.
@@ -18,7 +18,7 @@ pub enum UpgradeStep {
     Follow,
     CutOver,
     /// Maintains reverse replication, then executes the request, if there is one.
-    Switched(Option<UpgradeOrder>),
+    Switched(Option<UpgradeRequest>),
     Abort,
     Finish,
     /// With `pg_upgrade`: creates the new data directory and runs the checks.
@@ -45,19 +45,19 @@ pub fn next_upgrade_step(
     use UpgradePhase as Phase;
     let upgrade = state.upgrade.as_ref()?;
     // The server does not run while `pg_upgrade` converts its files.
-    let converts = state.stands_still().is_some() && state.holder == Some(me);
+    let converts = state.stopped_by_upgrade().is_some() && state.holder == Some(me);
     if writable != Some(state.epoch) && !converts {
         return None;
     }
-    let requested = |order| upgrade.order == Some(order);
+    let requested = |request| upgrade.order == Some(request);
     if upgrade.transfer.is_some() {
         return match upgrade.phase {
             Phase::Building => Some(UpgradeStep::Prepare),
             Phase::Ready => Some(UpgradeStep::Ready {
-                cutover: requested(UpgradeOrder::Cutover),
+                cutover: requested(UpgradeRequest::Cutover),
             }),
             Phase::Converting => Some(UpgradeStep::Convert),
-            Phase::Switched if requested(UpgradeOrder::Finish) => Some(UpgradeStep::BackUpAndFinish),
+            Phase::Switched if requested(UpgradeRequest::Finish) => Some(UpgradeStep::BackUpAndFinish),
             Phase::Switched | Phase::Finished => Some(UpgradeStep::HandOver),
             Phase::Aborting => Some(UpgradeStep::Abort),
             Phase::Stopping | Phase::RollingBack => None,
@@ -65,14 +65,14 @@ pub fn next_upgrade_step(
         };
     }
     Some(match upgrade.phase {
-        Phase::Building | Phase::Copying | Phase::Following if requested(UpgradeOrder::Abort) => {
+        Phase::Building | Phase::Copying | Phase::Following if requested(UpgradeRequest::Abort) => {
             UpgradeStep::Enter(Phase::Aborting)
         }
         Phase::Copying | Phase::Following if upgrade.paused => UpgradeStep::Hold,
         Phase::Copying if low_on_space => UpgradeStep::PauseForSpace,
         Phase::Building => UpgradeStep::Build,
         Phase::Copying => UpgradeStep::Copy,
-        Phase::Following if requested(UpgradeOrder::Cutover) => UpgradeStep::CutOver,
+        Phase::Following if requested(UpgradeRequest::Cutover) => UpgradeStep::CutOver,
         Phase::Following => UpgradeStep::Follow,
         // These phases last for one step. Finding one means that the step was interrupted, and clients are waiting.
         Phase::CuttingOver => UpgradeStep::Enter(Phase::Following),
@@ -95,7 +95,7 @@ pub enum JobStep {
 
 /// Returns the next step for the given `incarnation` of the agent on node `me`.
 #[must_use]
-pub fn next_job_step(state: &ClusterState, kind: DutyKind, me: NodeId, incarnation: u64) -> Option<JobStep> {
+pub fn next_job_step(state: &ClusterState, kind: JobKind, me: NodeId, incarnation: u64) -> Option<JobStep> {
     let job = state.duties.running.get(&kind).filter(|job| job.node == me)?;
     Some(if job.incarnation != incarnation {
         JobStep::Abandon("the agent was restarted during the job")

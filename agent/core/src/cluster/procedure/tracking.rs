@@ -1,19 +1,19 @@
 //! Updates the procedure records after every command.
 
 use super::{
-    PROCEDURE_LEVEL, ProcedureAct, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState,
+    PROCEDURE_LEVEL, ProcedureCommand, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState,
     ProcedureStatus,
 };
-use crate::cluster::{Cause, ClusterState, Command, DutyOutcome, RolloutPhase};
+use crate::cluster::{Cause, ClusterState, Command, JobOutcome, RolloutPhase};
 use crate::time::WallTime;
 use std::borrow::Cow;
 
 /// How many ended procedures are kept. Jobs are counted separately, so that they displace nothing else.
-const ENDED_KEPT: usize = 30;
+const MAX_ENDED_RECORDS: usize = 30;
 /// The longest text in a record, in characters.
 const TEXT_MAX: usize = 1_000;
 
-pub(super) fn bounded(text: &str) -> String {
+pub(super) fn truncate_text(text: &str) -> String {
     text.chars().take(TEXT_MAX).collect()
 }
 
@@ -28,7 +28,7 @@ fn new_record(id: u64, status: &ProcedureStatus, at: WallTime) -> ProcedureRecor
     ProcedureRecord {
         id,
         key: status.key.clone(),
-        subject: bounded(&status.subject),
+        subject: truncate_text(&status.subject),
         started: status.since.unwrap_or(at),
         step: status.step.clone(),
         step_since: at,
@@ -100,7 +100,7 @@ impl ClusterState {
                     record.error = None;
                     record.outcome = Some(ProcedureOutcome {
                         state,
-                        message: bounded(&message),
+                        message: truncate_text(&message),
                         at,
                     });
                 }
@@ -122,8 +122,8 @@ impl ClusterState {
         };
         if let Some(record) = records.rfind(same) {
             record.outcome = None;
-            record.subject = bounded(&status.subject);
-            record.paused &= status.can_hold;
+            record.subject = truncate_text(&status.subject);
+            record.paused &= status.can_pause;
             record.enter(&status.step, at);
         } else {
             procedures.last_id = procedures.last_id.saturating_add(1);
@@ -140,7 +140,7 @@ impl ClusterState {
             };
             let records = &mut self.procedures.records;
             // Discard by end time, so that a long procedure is not discarded as soon as it ends.
-            while records.iter().filter(|record| counts(record)).count() > ENDED_KEPT {
+            while records.iter().filter(|record| counts(record)).count() > MAX_ENDED_RECORDS {
                 let ended = records.iter().enumerate().filter(|(_, record)| counts(record));
                 let oldest =
                     ended.min_by_key(|(_, record)| record.outcome.as_ref().map(|outcome| outcome.at));
@@ -208,7 +208,7 @@ impl ClusterState {
             }
             ProcedureKind::SitePromote if granted.is_some() => Ending::Promotion,
             ProcedureKind::Restore | ProcedureKind::SitePromote => ended(unsuccessful, event),
-            ProcedureKind::SiteFollow if self.follows_another_site() => {
+            ProcedureKind::SiteFollow if self.is_standby_cluster() => {
                 ended(ProcedureState::Succeeded, event)
             }
             ProcedureKind::SiteFollow => ended(unsuccessful, event),
@@ -224,16 +224,16 @@ impl ClusterState {
             }
             ProcedureKind::Upgrade => ended(ProcedureState::Canceled, event),
             ProcedureKind::Job(_) => match self.duties.records.iter().rfind(|job| job.id == request) {
-                Some(job) if job.outcome == DutyOutcome::Done => ended(ProcedureState::Succeeded, &job.text),
+                Some(job) if job.outcome == JobOutcome::Done => ended(ProcedureState::Succeeded, &job.text),
                 Some(job) => ended(unsuccessful, &job.text),
                 None => ended(unsuccessful, event),
             },
             ProcedureKind::Reinit | ProcedureKind::PasswordRotation => {
-                let own = matches!(command, Command::Procedure { act, .. }
-                    if matches!(&**act, ProcedureAct::End { key, failure: None } if *key == record.key));
+                let ended_by_success = matches!(command, Command::Procedure { act, .. }
+                    if matches!(&**act, ProcedureCommand::End { key, failure: None } if *key == record.key));
                 let latest = self.events.back().map_or(event, |event| &event.text);
                 ended(
-                    if own {
+                    if ended_by_success {
                         ProcedureState::Succeeded
                     } else {
                         unsuccessful

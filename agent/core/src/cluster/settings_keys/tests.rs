@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn every_setting_takes_back_the_value_that_it_shows() {
+fn every_setting_accepts_its_displayed_value() {
     for setting in SETTING_KEYS {
         let mut settings = Settings::default();
         let value = setting.value(&settings);
@@ -19,7 +19,7 @@ fn every_setting_takes_back_the_value_that_it_shows() {
 fn every_field_has_a_key() {
     let json = serde_json::to_value(Settings::default()).expect("plain data");
     let fields = json.as_object().expect("a struct");
-    // Fields that are not serialized at their default are covered by `changes_are_told_and_can_be_taken_back`.
+    // Fields that are not serialized at their default are covered by `changes_are_listed_and_reversible`.
     for field in fields.keys().filter(|field| *field != "version") {
         assert!(
             SETTING_KEYS.iter().any(|key| key.name == field),
@@ -36,7 +36,7 @@ fn every_field_has_a_key() {
 }
 
 #[test]
-fn a_profile_sets_all_five_terms_and_is_shown_by_name() {
+fn profile_sets_all_timing_parameters() {
     let mut settings = Settings::default();
     settings.assign("timing", "lan-fast").expect("a profile");
     assert_eq!(settings.timing, TimingProfile::LanFast.timing());
@@ -45,7 +45,7 @@ fn a_profile_sets_all_five_terms_and_is_shown_by_name() {
 }
 
 #[test]
-fn changes_are_told_and_can_be_taken_back() {
+fn changes_are_listed_and_reversible() {
     let before = Settings::default();
     let mut after = before.clone();
     for (key, value) in [
@@ -61,9 +61,9 @@ fn changes_are_told_and_can_be_taken_back() {
     }
     after.validate().expect("nothing is wrong with it");
     let changes = before.changes_to(&after);
-    let told: Vec<String> = changes.iter().map(ToString::to_string).collect();
+    let descriptions: Vec<String> = changes.iter().map(ToString::to_string).collect();
     assert_eq!(
-        told,
+        descriptions,
         [
             "postgres.hba: not set -> host all reader 10.0.0.0/8 scram-sha-256",
             "postgres.parameters.auto_explain.log_min_duration: not set -> 1s",
@@ -85,7 +85,7 @@ fn changes_are_told_and_can_be_taken_back() {
 }
 
 #[test]
-fn wrong_values_and_unknown_keys_leave_the_settings_alone() {
+fn invalid_assignments_leave_settings_unchanged() {
     let mut settings = Settings::default();
     for (key, value) in [
         ("sync_mode", "sometimes"),
@@ -112,7 +112,7 @@ fn values_are_stored_in_the_form_that_released_agents_read() {
         ("dump_schedule", "every 30min", "every 30m"),
     ] {
         settings.assign(key, text).expect(key);
-        assert_eq!(settings.named()[key], stored);
+        assert_eq!(settings.to_map()[key], stored);
     }
     assert!(!settings.uses_time_zones());
     settings.restart_schedule = "0 2 * * * Europe/Paris".to_owned();

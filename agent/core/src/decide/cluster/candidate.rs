@@ -1,7 +1,7 @@
 //! Chooses the next epoch's lease holder and its synchronous rule.
 
-use super::{CoordinatorView, Round};
-use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, gate};
+use super::{CoordinatorView, ReleaseRound};
+use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate};
 use crate::decide::is_filling_up;
 use crate::ids::NodeId;
 use crate::pg::Position;
@@ -9,29 +9,29 @@ use crate::view::{FenceReceipt, SLOT_PREFIX, Server, WatchdogState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A standby with more bytes of WAL than this to replay is passed over if another one is equally safe.
-const LONG_BACKLOG: u64 = 16 << 20;
+const MAX_REPLAY_BACKLOG: u64 = 16 << 20;
 /// How long the former primary is waited for after a restore was aborted, in milliseconds.
-const RETURNS_WITHIN_MS: u64 = 15_000;
+const RETURN_TIMEOUT_MS: u64 = 15_000;
 
 /// Returns the synchronous rule for the next epoch, whose lease holder is `to`. Its members come from the other pledged
 /// nodes.
-pub(super) fn rule_for(
+pub(super) fn initial_sync_rule(
     view: &CoordinatorView<'_>,
     to: NodeId,
     released: &BTreeMap<NodeId, Release>,
 ) -> SyncRule {
     let settings = &view.state.settings;
-    let wanted = view.state.standbys_wanted();
+    let wanted = view.state.required_standbys();
     let mut followers: BTreeSet<NodeId> = released
         .iter()
         .filter(|(node, _)| **node != to)
         // A node that must not be promoted can still be a synchronous standby. A lease holder that has just failed
         // cannot.
         .filter(|(node, release)| match view.state.holder == Some(**node) {
-            true => release.counted().is_some(),
+            true => release.effective_position().is_some(),
             false => release.position.is_some(),
         })
-        .filter(|(node, release)| is_on_the_line(view, **node, release))
+        .filter(|(node, release)| position_is_valid(view, **node, release))
         .map(|(node, _)| *node)
         .filter(|node| !view.state.maintenance.contains(node) && !view.state.fenced.contains_key(node))
         .filter(|node| view.state.confirms_after_promotion(*node))
@@ -41,7 +41,7 @@ pub(super) fn rule_for(
         view.state
             .data_members()
             .map(|(id, _)| id)
-            .filter(|id| *id != to && view.state.may_be_waited_for(*id))
+            .filter(|id| *id != to && view.state.may_be_synchronous(*id))
             .collect::<BTreeSet<_>>()
     };
     let count = |set: &BTreeSet<NodeId>| u32::try_from(set.len()).unwrap_or(u32::MAX);
@@ -60,9 +60,9 @@ pub(super) fn rule_for(
     };
     match view.state.level {
         0 => rule,
-        _ => rule.naming(|node| match released.get(&node) {
+        _ => rule.with_data_ids(|node| match released.get(&node) {
             Some(release) => release.data,
-            None => view.data_of(node),
+            None => view.data_id_of(node),
         }),
     }
 }
@@ -72,127 +72,127 @@ pub(super) fn rule_for(
 /// Any subset of the pledged nodes that contains every acknowledged commit is equally safe. This tries subsets that
 /// exclude undesirable nodes, such as the failed lease holder, from the most to the least selective. Unacknowledged WAL
 /// at the end of a node's log must not bring back a node that cannot serve.
-pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &Round, why: &str) -> Option<EpochChange> {
-    let mut counting = round.released.clone();
-    for (node, release) in &mut counting {
-        release.left_out = !is_on_the_line(view, *node, release);
+pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: &str) -> Option<EpochChange> {
+    let mut valid = round.released.clone();
+    for (node, release) in &mut valid {
+        release.left_out = !position_is_valid(view, *node, release);
     }
-    let mut all = grant_among(view, round, &counting, why);
+    let mut chosen = grant_among(view, round, &valid, why);
     // A switchover's target is kept only while it can be granted. It must not leave the cluster without a primary.
-    let stands = |change: &EpochChange| {
+    let is_final = |change: &EpochChange| {
         change.cause == Cause::ManualFailover
-            || ((view.state.switchover.is_some() || returning(view) == Some(change.to))
-                && gate::is_open(&gate::check(&view.state, change)))
+            || ((view.state.switchover.is_some() || primary_after_aborted_restore(view) == Some(change.to))
+                && promotion_gate::all_passed(&promotion_gate::check(&view.state, change)))
     };
-    if all.as_ref().is_some_and(stands) {
-        return all;
+    if chosen.as_ref().is_some_and(is_final) {
+        return chosen;
     }
     // In async mode, the lease holder may be the only node with its last commits.
-    let leave_holder = view.state.settings.sync_mode != SyncMode::Async || view.state.promotion.is_none();
+    let may_exclude_holder = view.state.settings.sync_mode != SyncMode::Async || view.state.promotion.is_none();
     // A primary whose disk is full is no worse a choice than the others if none of them is healthy.
-    let stays = view.state.holder.is_some_and(|holder| is_full(view, holder))
+    let keeps_full_holder = view.state.holder.is_some_and(|holder| is_full(view, holder))
         && !round
             .released
             .keys()
-            .any(|node| view.state.holder != Some(*node) && fit(view, *node));
-    let failed = |node: NodeId| leave_holder && !stays && view.state.holder == Some(node);
-    let unwilling = |node: NodeId| !willing(view, node);
-    let unfit = |node: NodeId| !fit(view, node);
-    let usable = |node: NodeId| !failed(node) && !unwilling(node) && !unfit(node);
-    let able = round
+            .any(|node| view.state.holder != Some(*node) && is_healthy(view, *node));
+    let failed = |node: NodeId| may_exclude_holder && !keeps_full_holder && view.state.holder == Some(node);
+    let ineligible = |node: NodeId| !is_eligible(view, node);
+    let unhealthy = |node: NodeId| !is_healthy(view, node);
+    let usable = |node: NodeId| !failed(node) && !ineligible(node) && !unhealthy(node);
+    let with_position = round
         .released
         .iter()
-        .filter(|(_, release)| release.counted().is_some());
+        .filter(|(_, release)| release.effective_position().is_some());
     // An archive outage that filled the primary's disk fills other disks too. In async mode this only breaks ties.
     let avoid_filling = view.state.settings.sync_mode != SyncMode::Async
-        && able
+        && with_position
             .clone()
             .any(|(node, _)| usable(*node) && !fills_up(view, *node));
     let filling = |node: NodeId| avoid_filling && fills_up(view, node);
     let some_fill = round.released.keys().any(|node| filling(*node));
-    let best = |node: NodeId| usable(node) && !filling(node);
-    let priorities = able
-        .filter(|(node, _)| best(**node))
+    let preferred = |node: NodeId| usable(node) && !filling(node);
+    let priorities = with_position
+        .filter(|(node, _)| preferred(**node))
         .map(|(node, _)| view.state.priority(*node));
     let highest = priorities.clone().max().unwrap_or_default();
-    let alike = priorities.min().unwrap_or_default() == highest;
-    // In async mode, the node with the highest priority may lack commits that another has, so `furthest` uses priority
+    let same_priority = priorities.min().unwrap_or_default() == highest;
+    // In async mode, the node with the highest priority may lack commits that another has, so `best_candidate` uses priority
     // only to break ties.
-    let by_priority = !alike && view.state.settings.sync_mode != SyncMode::Async;
+    let by_priority = !same_priority && view.state.settings.sync_mode != SyncMode::Async;
     // Logical replication consumers can continue only on a node that has copies of their slots.
-    let forgets = |node: NodeId| lacks_slots(view, node);
+    let loses_slots = |node: NodeId| lacks_slots(view, node);
     // In async mode this only breaks ties, because it would trade commits for slots.
-    let some_forget =
-        view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| forgets(*node));
-    let slow = |node: NodeId| backlog(view, node).is_some_and(|bytes| bytes > LONG_BACKLOG);
+    let some_lose_slots =
+        view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| loses_slots(*node));
+    let slow = |node: NodeId| replay_backlog(view, node).is_some_and(|bytes| bytes > MAX_REPLAY_BACKLOG);
     // In async mode, passing a standby over would trade commits for time.
     let some_slow =
         view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| slow(*node));
-    let choices: [(bool, &dyn Fn(NodeId) -> bool); 9] = [
+    let exclusions: [(bool, &dyn Fn(NodeId) -> bool); 9] = [
         (some_slow, &|node| {
-            !best(node) || forgets(node) || slow(node) || view.state.priority(node) < highest
+            !preferred(node) || loses_slots(node) || slow(node) || view.state.priority(node) < highest
         }),
-        (by_priority && some_forget, &|node| {
-            !best(node) || forgets(node) || view.state.priority(node) < highest
+        (by_priority && some_lose_slots, &|node| {
+            !preferred(node) || loses_slots(node) || view.state.priority(node) < highest
         }),
-        (some_forget, &|node| !best(node) || forgets(node)),
+        (some_lose_slots, &|node| !preferred(node) || loses_slots(node)),
         (by_priority, &|node| {
-            !best(node) || view.state.priority(node) < highest
+            !preferred(node) || view.state.priority(node) < highest
         }),
-        (some_fill, &|node| !best(node)),
+        (some_fill, &|node| !preferred(node)),
         (true, &|node| !usable(node)),
-        (true, &|node| failed(node) || unwilling(node)),
+        (true, &|node| failed(node) || ineligible(node)),
         (true, &failed),
-        (true, &unwilling),
+        (true, &ineligible),
     ];
-    for (_, left_out) in choices.into_iter().filter(|(matters, _)| *matters) {
+    for (_, is_excluded) in exclusions.into_iter().filter(|(applies, _)| *applies) {
         let mut released = round.released.clone();
         for (node, release) in &mut released {
-            release.left_out = left_out(*node) || !is_on_the_line(view, *node, release);
+            release.left_out = is_excluded(*node) || !position_is_valid(view, *node, release);
         }
         let change = grant_among(view, round, &released, why);
         if change
             .as_ref()
-            .is_some_and(|change| gate::is_open(&gate::check(&view.state, change)))
+            .is_some_and(|change| promotion_gate::all_passed(&promotion_gate::check(&view.state, change)))
         {
-            all = change;
+            chosen = change;
             break;
         }
     }
-    all
+    chosen
 }
 
 /// Returns whether a node's position counts. WAL written without a grant never does. After an in-place restore, the old
 /// data does not, unless an operator accepts losing the restored data.
-fn is_on_the_line(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -> bool {
-    if view.state.gave_its_files_away(node) {
+fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -> bool {
+    if view.state.files_consumed_by_upgrade(node) {
         return false;
     }
-    let given_up = view
+    let loss_accepted = view
         .state
         .failover_order
         .as_ref()
         .is_some_and(|order| order.epoch == view.state.epoch && order.accept_data_loss);
     release.position.is_none_or(|position| {
-        view.state.was_granted(position.timeline) && (given_up || view.state.restores.counts(node, position))
+        view.state.was_granted(position.timeline) && (loss_accepted || view.state.restores.position_counts(node, position))
     })
 }
 
 /// Returns the primary that an aborted restore has stopped, for a short time after the abort. It has not failed, and
 /// only it is known to have every logical slot.
-pub(super) fn returning(view: &CoordinatorView<'_>) -> Option<NodeId> {
+pub(super) fn primary_after_aborted_restore(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let aborted = view.state.restores.past.last().filter(|past| !past.committed)?;
     let since_the_grant = view.state.history.back()?.granted_at < aborted.at;
-    let recent = view.wall.0.abs_diff(aborted.at.0) < RETURNS_WITHIN_MS;
+    let recent = view.wall.0.abs_diff(aborted.at.0) < RETURN_TIMEOUT_MS;
     let holder = view
         .state
         .holder
         .filter(|_| since_the_grant && recent && view.state.failover_order.is_none())?;
-    (view.fresh(holder).is_some() && willing(view, holder) && fit(view, holder)).then_some(holder)
+    (view.fresh_report(holder).is_some() && is_eligible(view, holder) && is_healthy(view, holder)).then_some(holder)
 }
 
 /// Returns the fence receipt, unless a later incarnation of its agent is known, which the receipt does not cover.
-pub(super) fn newest_word(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
+pub(super) fn current_receipt(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
     view.memory.receipt.filter(|receipt| {
         let known = view.reports.reports.get(&receipt.node);
         known.is_none_or(|(_, report)| report.incarnation <= receipt.incarnation)
@@ -200,8 +200,8 @@ pub(super) fn newest_word(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
 }
 
 /// Returns whether a node may be promoted without an operator's request.
-fn willing(view: &CoordinatorView<'_>, node: NodeId) -> bool {
-    view.state.may_take_over(node)
+fn is_eligible(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    view.state.is_auto_promotable(node)
         && !view.state.maintenance.contains(&node)
         && !view.state.fenced.contains_key(&node)
         && lacks_watchdog(view, node).is_none()
@@ -209,20 +209,20 @@ fn willing(view: &CoordinatorView<'_>, node: NodeId) -> bool {
 
 /// Returns the reason if a node last reported that it requires a watchdog and has none.
 pub(super) fn lacks_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option<String> {
-    let watchdog = view.fresh(node)?.watchdog.as_ref()?;
+    let watchdog = view.fresh_report(node)?.watchdog.as_ref()?;
     (watchdog.required && watchdog.state == WatchdogState::Absent).then(|| watchdog.detail.clone())
 }
 
 /// Returns whether a node's server and disk probes show no problem that would keep it from running a primary.
-fn fit(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+fn is_healthy(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
-    let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
-    pg.is_none_or(|pg| pg.vitals.fit_to_serve(reserve))
+    let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
+    pg.is_none_or(|pg| pg.vitals.is_fit_for_primary(reserve))
 }
 
 /// Returns the bytes of WAL that a standby has received but not replayed.
-fn backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
-    match &view.fresh(node)?.pg.as_ref()?.server {
+fn replay_backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
+    match &view.fresh_report(node)?.pg.as_ref()?.server {
         Server::Standby(standby) => Some(standby.position.lsn.bytes_since(standby.replay)),
         _ => None,
     }
@@ -231,7 +231,7 @@ fn backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
 /// Returns whether a promotion of `node` would lose replication slots that another standby has. A standby forgets which
 /// slots it lacks when it restarts or pledges, so the slots on disk are compared too.
 pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
-    let pg = |node: NodeId| view.fresh(node)?.pg.as_ref();
+    let pg = |node: NodeId| view.fresh_report(node)?.pg.as_ref();
     let holder = view
         .state
         .holder
@@ -255,11 +255,11 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         .filter(|(other, _)| view.state.holder != Some(*other));
     let most = standbys.filter_map(|(other, _)| copies(other)).max();
     pg(node).is_some_and(|pg| !pg.missing_slots.is_none())
-        || copies(node).zip(most).is_some_and(|(own, most)| own < most)
+        || copies(node).zip(most).is_some_and(|(count, most)| count < most)
 }
 
 /// Returns a standby that has the slots which `chosen` lacks, but has not pledged a position yet.
-pub(super) fn awaited_for_slots(view: &CoordinatorView<'_>, round: &Round, chosen: NodeId) -> Option<NodeId> {
+pub(super) fn awaited_slot_owner(view: &CoordinatorView<'_>, round: &ReleaseRound, chosen: NodeId) -> Option<NodeId> {
     if view.state.failover_order.is_some() || !lacks_slots(view, chosen) {
         return None;
     }
@@ -268,18 +268,18 @@ pub(super) fn awaited_for_slots(view: &CoordinatorView<'_>, round: &Round, chose
             .released
             .get(node)
             .is_some_and(|release| release.position.is_some());
-        let has_slots = view.data_of(*node).is_some() && !lacks_slots(view, *node);
-        !has_pledged && has_slots && view.state.holder != Some(*node) && willing(view, *node)
+        let has_slots = view.data_id_of(*node).is_some() && !lacks_slots(view, *node);
+        !has_pledged && has_slots && view.state.holder != Some(*node) && is_eligible(view, *node)
     })
 }
 
 fn fills_up(view: &CoordinatorView<'_>, node: NodeId) -> bool {
-    view.fresh(node).is_some_and(is_filling_up)
+    view.fresh_report(node).is_some_and(is_filling_up)
 }
 
 fn is_full(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
-    let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
+    let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
     pg.and_then(|pg| pg.vitals.wal_disk())
         .is_some_and(|disk| disk.is_full(reserve))
 }
@@ -287,24 +287,24 @@ fn is_full(view: &CoordinatorView<'_>, node: NodeId) -> bool {
 /// Builds the grant for the best of the nodes whose positions are in `released`.
 fn grant_among(
     view: &CoordinatorView<'_>,
-    round: &Round,
+    round: &ReleaseRound,
     released: &BTreeMap<NodeId, Release>,
     why: &str,
 ) -> Option<EpochChange> {
-    let order = view
+    let request = view
         .state
         .failover_order
         .as_ref()
-        .filter(|order| order.epoch == view.state.epoch);
+        .filter(|request| request.epoch == view.state.epoch);
     let switchover = view
         .state
         .switchover
         .as_ref()
         .filter(|s| s.epoch == view.state.epoch);
-    let (to, cause) = match (order, switchover) {
-        (Some(order), _) => (order.to, Cause::ManualFailover),
+    let (to, cause) = match (request, switchover) {
+        (Some(request), _) => (request.to, Cause::ManualFailover),
         (None, Some(switchover)) => {
-            let to = furthest(view, released, Some(switchover.to))?;
+            let to = best_candidate(view, released, Some(switchover.to))?;
             (
                 to,
                 if to == switchover.to {
@@ -314,7 +314,7 @@ fn grant_among(
                 },
             )
         }
-        (None, None) => (furthest(view, released, returning(view))?, Cause::Failover),
+        (None, None) => (best_candidate(view, released, primary_after_aborted_restore(view))?, Cause::Failover),
     };
     let mut change = EpochChange {
         from: view.state.epoch,
@@ -322,17 +322,17 @@ fn grant_among(
         cause,
         why: why.to_owned(),
         released: released.clone(),
-        receipt: newest_word(view),
-        sync: rule_for(view, to, released),
+        receipt: current_receipt(view),
+        sync: initial_sync_rule(view, to, released),
         may_lose_bytes: None,
         at: view.wall,
         decided: None,
     };
-    let accepted = order.is_some_and(|order| order.accept_data_loss);
-    let bounded = order.is_none() && view.state.settings.sync_mode == SyncMode::Async;
+    let accepted = request.is_some_and(|request| request.accept_data_loss);
+    let bounded = request.is_none() && view.state.settings.sync_mode == SyncMode::Async;
     // Record a data loss only if the gate cannot pass without it, because it exempts later grants from proving that no
     // commit is lost.
-    if (accepted || bounded) && !gate::is_open(&gate::check(&view.state, &change)) {
+    if (accepted || bounded) && !promotion_gate::all_passed(&promotion_gate::check(&view.state, &change)) {
         change.may_lose_bytes = bytes_behind(view, round, to).or(accepted.then_some(UNKNOWN_LOSS));
     }
     Some(change)
@@ -347,12 +347,12 @@ fn grant_among(
 /// * its disk is not filling with unarchived WAL
 /// * it has copies of all logical slots
 /// * highest priority, then smallest replay backlog, then lowest node ID
-fn furthest(
+fn best_candidate(
     view: &CoordinatorView<'_>,
     released: &BTreeMap<NodeId, Release>,
     preferred: Option<NodeId>,
 ) -> Option<NodeId> {
-    let position = |node: &NodeId| released.get(node).and_then(Release::counted);
+    let position = |node: &NodeId| released.get(node).and_then(Release::effective_position);
     released
         .keys()
         .copied()
@@ -361,13 +361,13 @@ fn furthest(
             (
                 position(node),
                 preferred == Some(*node),
-                willing(view, *node),
-                fit(view, *node),
+                is_eligible(view, *node),
+                is_healthy(view, *node),
                 view.state.holder != Some(*node),
                 !fills_up(view, *node),
                 !lacks_slots(view, *node),
                 view.state.priority(*node),
-                std::cmp::Reverse(backlog(view, *node).unwrap_or(u64::MAX)),
+                std::cmp::Reverse(replay_backlog(view, *node).unwrap_or(u64::MAX)),
                 std::cmp::Reverse(*node),
             )
         })
@@ -376,17 +376,17 @@ fn furthest(
 /// Returns how many bytes `to` is behind the old primary's end of WAL. That end comes from the primary's pledge, or
 /// from a report shortly before its last renewal. Returns `None` without either: even a primary whose promotion was not
 /// recorded may have written WAL.
-fn bytes_behind(view: &CoordinatorView<'_>, round: &Round, to: NodeId) -> Option<u64> {
+fn bytes_behind(view: &CoordinatorView<'_>, round: &ReleaseRound, to: NodeId) -> Option<u64> {
     let position = |release: &Release| release.position;
     let target = round.released.get(&to).and_then(position)?;
     let holder = round.released.get(&view.state.holder?);
-    let told = holder
+    let pledged_end = holder
         .filter(|release| view.state.was_granted_with(release.data))
         .and_then(position);
-    let end = told.or_else(|| view.memory.word.known_end())?;
+    let end = pledged_end.or_else(|| view.memory.word.known_end())?;
     // These positions can exceed `end` only if it is from an epoch that had not started to write.
     let others = round.released.values().filter_map(position);
-    let heard = view.memory.word.end.into_iter().chain(view.state.granted_at);
-    let furthest = others.chain(heard).fold(end, Position::max);
-    view.state.lacks(target, furthest)
+    let reported_ends = view.memory.word.end.into_iter().chain(view.state.granted_at);
+    let highest_end = others.chain(reported_ends).fold(end, Position::max);
+    view.state.missing_bytes(target, highest_end)
 }

@@ -55,7 +55,7 @@ pub(super) fn most_advanced(
             it.is_running_primary(),
             it.was_primary(),
             !it.pg.external_standby,
-            view.state.may_take_over(it.node),
+            view.state.is_auto_promotable(it.node),
             Reverse(it.node),
         )
     }) else {
@@ -72,7 +72,7 @@ pub(super) fn most_advanced(
             }
             Some(_) => continue,
         };
-        return Err(Reason::shut(
+        return Err(Reason::blocked(
             "one-timeline-history",
             format!(
                 "cannot bootstrap from node \"{}\" (WAL ends at {}) without risking commits of node \"{}\" \
@@ -95,12 +95,12 @@ pub(super) fn check_recovered(
     reached: Position,
 ) -> Result<(), Reason> {
     for (node, _) in view.state.data_members().filter(|(node, _)| *node != chosen) {
-        let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
+        let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
         let pg = pg.filter(|pg| pg.system_id() == view.state.system_id);
         if let Some(WalScan::End(end)) = pg.and_then(|pg| pg.wal_scan.as_ref())
             && end.position() > reached
         {
-            return Err(Reason::shut(
+            return Err(Reason::blocked(
                 "one-timeline-history",
                 format!(
                     "node \"{}\" has recovered to {reached}, but the WAL of node \"{}\" ends at {}",
@@ -125,12 +125,12 @@ fn wal_end(name: &str, pg: &PgObservation) -> Result<WalEnd, Reason> {
             last_crc: None,
         }),
         (_, Some(WalScan::End(end))) => Ok(end.clone()),
-        (_, Some(WalScan::Failed { error })) => Err(Reason::shut(
+        (_, Some(WalScan::Failed { error })) => Err(Reason::blocked(
             ID,
             format!("could not find the end of WAL on node \"{name}\": {error}"),
             KEEP_ONE,
         )),
-        (_, None) => Err(Reason::shut(
+        (_, None) => Err(Reason::blocked(
             ID,
             format!("node \"{name}\" has not reported the end of its WAL yet"),
             "Wait for its agent to read the WAL. If the agent is version 0.3.0 or older, upgrade it.",

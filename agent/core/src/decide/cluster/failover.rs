@@ -1,7 +1,7 @@
 //! Failover: detects the end of the lease, collects pledges, evaluates the promotion gate and proposes the grant.
 
-use super::{ClusterAction, CoordinatorView, Round, candidate, stonith};
-use crate::cluster::{Cause, EpochChange, SwitchoverPhase, SyncRule, gate};
+use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate, stonith};
+use crate::cluster::{Cause, EpochChange, SwitchoverPhase, SyncRule, promotion_gate};
 use crate::decide::Decision;
 use crate::ids::{Epoch, NodeId};
 use crate::reason::Reason;
@@ -14,13 +14,13 @@ const WAIT_FOR_ANSWERS: Duration = Duration::from_millis(300);
 /// How long the target of a switchover, or the only standby with the logical slots, may take to pledge.
 const WAIT_FOR_TARGET: Duration = Duration::from_secs(5);
 /// A node that has reported within this time is expected to reply.
-const WELL: Duration = Duration::from_millis(750);
+const RESPONSIVE_WITHIN: Duration = Duration::from_millis(750);
 /// How long to wait for enough pledges before repeating the request.
-const ASK_AGAIN: Duration = Duration::from_millis(300);
+const PLEDGE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// The maximum age of a reply about a promise, or of a report about the lease.
-const BOUND_FRESH: Duration = Duration::from_millis(1_000);
+const LEASE_REPORT_MAX_AGE: Duration = Duration::from_millis(1_000);
 /// After an outage, a suspended primary has this long to resume its lease.
-const FIRST_CHANCE: Duration = Duration::from_millis(500);
+const RESUME_GRACE: Duration = Duration::from_millis(500);
 
 /// Whether the current epoch has ended.
 pub(super) enum Assessment<'a> {
@@ -34,14 +34,14 @@ pub(super) enum Assessment<'a> {
 /// longer bound.
 pub(super) struct EndedEpoch<'a> {
     pub holder: NodeId,
-    pub round: Option<&'a Round>,
+    pub round: Option<&'a ReleaseRound>,
     next: Epoch,
     receipt: Option<FenceReceipt>,
 }
 
 impl EndedEpoch<'_> {
     /// Asks every member for a pledge.
-    pub fn ask(&self, rule: &str) -> Decision<ClusterAction> {
+    pub fn request_pledges(&self, rule: &str) -> Decision<ClusterAction> {
         let wait_for = self
             .receipt
             .and_then(|receipt| receipt.clean_end)
@@ -51,15 +51,15 @@ impl EndedEpoch<'_> {
             receipt: self.receipt,
             wait_for,
         };
-        Decision::act(rule, action)
+        Decision::execute(rule, action)
     }
 
     /// Repeats the pledge request of `round` once the retry interval has passed.
-    pub fn ask_again(&self, view: &CoordinatorView<'_>, round: &Round) -> Decision<ClusterAction> {
-        if view.now.since(round.asked) >= ASK_AGAIN {
-            return self.ask("ask-release-again");
+    pub fn retry_pledge_request(&self, view: &CoordinatorView<'_>, round: &ReleaseRound) -> Decision<ClusterAction> {
+        if view.now.since(round.asked) >= PLEDGE_RETRY_INTERVAL {
+            return self.request_pledges("ask-release-again");
         }
-        Decision::rest("wait-for-pledges").again(round.asked.plus(ASK_AGAIN), "ask for pledges again")
+        Decision::idle("wait-for-pledges").recheck_at(round.asked.plus(PLEDGE_RETRY_INTERVAL), "ask for pledges again")
     }
 }
 
@@ -70,20 +70,20 @@ pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Asses
         .memory
         .receipt
         .filter(|receipt| receipt.epoch == view.state.epoch)
-        .filter(|receipt| !(holder_is_well(view, holder) && is_older(view, receipt, holder)));
+        .filter(|receipt| !(holder_is_healthy(view, holder) && is_from_earlier_incarnation(view, receipt, holder)));
     let round = view.memory.round.as_ref().filter(|round| round.epoch == next);
     // A round without a majority is void once the lease holder is healthy again.
     let round = round.filter(|round| {
         let released: BTreeSet<NodeId> = round.released.keys().copied().collect();
-        receipt.is_some() || view.state.voters.majority(&released) || !holder_is_well(view, holder)
+        receipt.is_some() || view.state.voters.is_majority(&released) || !holder_is_healthy(view, holder)
     });
     if receipt.is_none() && round.is_none() {
         // A new lease holder needs time for its first renewal. No voter is bound to it until then.
-        if epoch_is_young(view) {
+        if epoch_just_started(view) {
             return Assessment::Serving;
         }
-        if !lease_over(view) {
-            return ask_if_silent(view).map_or(Assessment::Serving, Assessment::Unknown);
+        if !majority_is_unbound(view) {
+            return poll_voters_if_silent(view).map_or(Assessment::Serving, Assessment::Unknown);
         }
     }
     Assessment::Ended(EndedEpoch {
@@ -95,8 +95,8 @@ pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Asses
 }
 
 /// Promotes a new primary.
-pub(super) fn replace(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Decision<ClusterAction> {
-    if let Some(decision) = hold_back(view, ended) {
+pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Decision<ClusterAction> {
+    if let Some(decision) = delay_failover(view, ended) {
         return decision;
     }
     let name = view.name(ended.holder);
@@ -106,56 +106,56 @@ pub(super) fn replace(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Dec
         None => format!("the lease of node \"{name}\" expired"),
     };
     let decision = match ended.round {
-        None => ended.ask("begin-release"),
-        Some(round) => grant_or_wait(view, round, &why, |rule| ended.ask(rule)),
+        None => ended.request_pledges("begin-release"),
+        Some(round) => grant_or_wait(view, round, &why, |rule| ended.request_pledges(rule)),
     };
-    stonith::beside(view, ended.holder, ended.round, decision)
+    stonith::add_power_off(view, ended.holder, ended.round, decision)
 }
 
 fn grant_or_wait(
     view: &CoordinatorView<'_>,
-    round: &Round,
+    round: &ReleaseRound,
     why: &str,
-    ask: impl Fn(&str) -> Decision<ClusterAction>,
+    request_pledges: impl Fn(&str) -> Decision<ClusterAction>,
 ) -> Decision<ClusterAction> {
     let waited = view.now.since(round.asked);
     // Do not wait for a lease holder whose lease expired without a receipt. Its failure caused this round.
-    let well: BTreeSet<NodeId> = round
+    let responsive: BTreeSet<NodeId> = round
         .pending
         .iter()
         .copied()
-        .filter(|node| view.reports.fresh(*node, view.now, WELL).is_some())
+        .filter(|node| view.reports.fresh(*node, view.now, RESPONSIVE_WITHIN).is_some())
         .filter(|node| view.memory.receipt.is_some() || view.state.holder != Some(*node))
         .collect();
-    let again = round.asked.plus(ASK_AGAIN);
+    let retry_at = round.asked.plus(PLEDGE_RETRY_INTERVAL);
     let Some(change) = candidate::best_grant(view, round, why) else {
-        let reason = Reason::shut(
+        let reason = Reason::blocked(
             "target-is-furthest",
             "failover is waiting for a data node to pledge and report its WAL position",
             "Agents start PostgreSQL and report automatically. If this persists, check the agent logs \
              on the data nodes.",
         );
-        if waited >= ASK_AGAIN {
-            return ask("ask-release-again").because(reason);
+        if waited >= PLEDGE_RETRY_INTERVAL {
+            return request_pledges("ask-release-again").with_reason(reason);
         }
-        return Decision::wait("wait-for-pledges", reason).again(again, "ask for pledges again");
+        return Decision::wait("wait-for-pledges", reason).recheck_at(retry_at, "ask for pledges again");
     };
-    let gates = gate::check(&view.state, &change);
-    if !gate::is_open(&gates) {
-        let decision = if waited >= ASK_AGAIN {
-            ask("ask-release-again")
+    let checks = promotion_gate::check(&view.state, &change);
+    if !promotion_gate::all_passed(&checks) {
+        let decision = if waited >= PLEDGE_RETRY_INTERVAL {
+            request_pledges("ask-release-again")
         } else {
-            Decision::rest("wait-for-the-gate")
+            Decision::idle("wait-for-the-gate")
         };
         return Decision {
-            reasons: gates,
+            reasons: checks,
             ..decision
         }
-        .again(again, "ask for pledges again");
+        .recheck_at(retry_at, "ask for pledges again");
     }
     if let Some(why) = candidate::lacks_watchdog(view, change.to) {
         let name = view.name(change.to);
-        let reason = Reason::shut(
+        let reason = Reason::blocked(
             "watchdog-armed",
             format!("node \"{name}\" requires a watchdog, but cannot arm one: {why}"),
             format!(
@@ -163,7 +163,7 @@ fn grant_or_wait(
                  there and restart the agent."
             ),
         );
-        return Decision::wait("wait-for-a-watchdog", reason).again(again, "ask for pledges again");
+        return Decision::wait("wait-for-a-watchdog", reason).recheck_at(retry_at, "ask for pledges again");
     }
     let has_position = |node: &NodeId| {
         round
@@ -172,30 +172,30 @@ fn grant_or_wait(
             .is_some_and(|release| release.position.is_some())
     };
     let awaits_slots = view.now.since(round.started) < WAIT_FOR_TARGET
-        && candidate::awaited_for_slots(view, round, change.to).is_some();
-    if awaits_slots || candidate::returning(view).is_some_and(|node| !has_position(&node)) {
-        let decision = if waited >= ASK_AGAIN {
-            ask("ask-release-again")
+        && candidate::awaited_slot_owner(view, round, change.to).is_some();
+    if awaits_slots || candidate::primary_after_aborted_restore(view).is_some_and(|node| !has_position(&node)) {
+        let decision = if waited >= PLEDGE_RETRY_INTERVAL {
+            request_pledges("ask-release-again")
         } else {
-            Decision::rest("wait-for-the-logical-slots")
+            Decision::idle("wait-for-the-logical-slots")
         };
-        return decision.again(again, "ask for pledges again");
+        return decision.recheck_at(retry_at, "ask for pledges again");
     }
-    if let Some(decision) = wait_for_target(view, round, &change, waited, &ask) {
+    if let Some(decision) = wait_for_target(view, round, &change, waited, &request_pledges) {
         return decision;
     }
-    if !well.is_empty() && view.now.since(round.started) < WAIT_FOR_ANSWERS {
+    if !responsive.is_empty() && view.now.since(round.started) < WAIT_FOR_ANSWERS {
         // Their positions may be ahead, and they would enlarge the next synchronous set.
         let until = round.started.plus(WAIT_FOR_ANSWERS);
         return Decision {
-            reasons: gates,
-            ..Decision::rest("wait-for-answers")
+            reasons: checks,
+            ..Decision::idle("wait-for-answers")
         }
-        .again(until, "continue without the missing responses");
+        .recheck_at(until, "continue without the missing responses");
     }
     Decision {
-        reasons: gates.clone(),
-        ..Decision::act("grant-epoch", view.grant(change, &gates))
+        reasons: checks.clone(),
+        ..Decision::execute("grant-epoch", view.propose_grant(change, &checks))
     }
 }
 
@@ -203,10 +203,10 @@ fn grant_or_wait(
 /// behind, or does not pledge in time.
 fn wait_for_target(
     view: &CoordinatorView<'_>,
-    round: &Round,
+    round: &ReleaseRound,
     change: &EpochChange,
     waited: Duration,
-    ask: impl Fn(&str) -> Decision<ClusterAction>,
+    request_pledges: impl Fn(&str) -> Decision<ClusterAction>,
 ) -> Option<Decision<ClusterAction>> {
     let target = view
         .state
@@ -226,7 +226,7 @@ fn wait_for_target(
     if change.to == target || answered || view.now.since(round.started) >= WAIT_FOR_TARGET {
         return None;
     }
-    let reason = Reason::shut(
+    let reason = Reason::blocked(
         "target-is-furthest",
         format!("target node \"{}\" has not pledged yet", view.name(target)),
         format!(
@@ -234,104 +234,104 @@ fn wait_for_target(
             WAIT_FOR_TARGET.as_secs()
         ),
     );
-    if waited >= ASK_AGAIN {
-        return Some(ask("ask-the-target-again").because(reason));
+    if waited >= PLEDGE_RETRY_INTERVAL {
+        return Some(request_pledges("ask-the-target-again").with_reason(reason));
     }
-    let again = round.asked.plus(ASK_AGAIN);
-    Some(Decision::wait("wait-for-the-target", reason).again(again, "ask the target again"))
+    let retry_at = round.asked.plus(PLEDGE_RETRY_INTERVAL);
+    Some(Decision::wait("wait-for-the-target", reason).recheck_at(retry_at, "ask the target again"))
 }
 
-fn epoch_is_young(view: &CoordinatorView<'_>) -> bool {
+fn epoch_just_started(view: &CoordinatorView<'_>) -> bool {
     view.memory
         .epoch_since
         .is_none_or(|since| view.now.since(since) < view.state.settings.timing.promise())
 }
 
-fn is_older(view: &CoordinatorView<'_>, receipt: &FenceReceipt, holder: NodeId) -> bool {
-    view.fresh(holder)
+fn is_from_earlier_incarnation(view: &CoordinatorView<'_>, receipt: &FenceReceipt, holder: NodeId) -> bool {
+    view.fresh_report(holder)
         .is_some_and(|report| receipt.incarnation < report.incarnation)
 }
 
-pub(super) fn holder_is_well(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+pub(super) fn holder_is_healthy(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
     view.reports
-        .fresh(holder, view.now, BOUND_FRESH)
+        .fresh(holder, view.now, LEASE_REPORT_MAX_AGE)
         .and_then(|report| report.holder.as_ref())
         .is_some_and(|held| held.epoch == view.state.epoch && !held.left.is_zero() && held.fenced.is_none())
 }
 
 /// Returns whether a majority of the voters has recently replied that no promise binds it.
-fn lease_over(view: &CoordinatorView<'_>) -> bool {
+fn majority_is_unbound(view: &CoordinatorView<'_>) -> bool {
     let free: BTreeSet<NodeId> = view
         .memory
         .bound
         .iter()
-        .filter(|(_, (at, bound))| bound.is_zero() && view.now.since(*at) <= BOUND_FRESH)
+        .filter(|(_, (at, bound))| bound.is_zero() && view.now.since(*at) <= LEASE_REPORT_MAX_AGE)
         .filter(|(_, (at, _))| {
             view.memory
                 .reconnected
-                .is_none_or(|since| at.since(since) >= FIRST_CHANCE)
+                .is_none_or(|since| at.since(since) >= RESUME_GRACE)
         })
         .map(|(node, _)| *node)
         .collect();
-    view.state.voters.majority(&free)
+    view.state.voters.is_majority(&free)
 }
 
 /// Polls the voters if the lease may have expired: the coordinator's own voter is no longer bound, or the reports show
 /// that a majority is not.
-fn ask_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
+fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let next = view.state.epoch.next();
-    let own = view.fresh(view.me).map(|report| report.voter.bound_for);
+    let local_bound = view.fresh_report(view.me).map(|report| report.voter.bound_for);
     let free_by_report: BTreeSet<NodeId> = view
         .state
         .voters
         .all()
         .into_iter()
         .filter(|node| {
-            view.fresh(*node)
+            view.fresh_report(*node)
                 .is_some_and(|report| report.voter.bound_for.is_zero())
         })
         .collect();
-    let asked_lately = view
+    let polled_recently = view
         .memory
         .bound
         .values()
         .any(|(at, _)| view.now.since(*at) < Duration::from_millis(100));
-    if asked_lately || !(own == Some(Duration::ZERO) || view.state.voters.majority(&free_by_report)) {
+    if polled_recently || !(local_bound == Some(Duration::ZERO) || view.state.voters.is_majority(&free_by_report)) {
         return None;
     }
-    let reason = Reason::shut(
+    let reason = Reason::blocked(
         "lease-over",
         "this voter has received no lease renewal from the primary and is polling the other voters",
         "Wait for the primary to renew the lease, or for a majority of the voters to confirm that it \
          expired.",
     );
     let receipt = view.memory.receipt;
-    Some(Decision::act("ask-the-voters", ClusterAction::AskBound { next, receipt }).because(reason))
+    Some(Decision::execute("ask-the-voters", ClusterAction::AskBound { next, receipt }).with_reason(reason))
 }
 
 /// Returns a decision that postpones the failover, because automation is paused or the last failover was too recent.
-fn hold_back(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decision<ClusterAction>> {
-    let by_hand = view.state.failover_order.is_some() || view.state.switchover.is_some();
+fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decision<ClusterAction>> {
+    let is_manual = view.state.failover_order.is_some() || view.state.switchover.is_some();
     if let Some(pause) = &view.state.pause
-        && !by_hand
+        && !is_manual
     {
-        let reason = Reason::shut(
+        let reason = Reason::blocked(
             "automation-is-on",
             format!("automatic failover is paused: {}", pause.reason),
             "Run \"pgctl resume\" or \"pgctl failover --to NODE\".",
         );
         return Some(Decision::wait("paused", reason));
     }
-    if by_hand || ended.receipt.is_some() || view.state.promotion.is_none() {
+    if is_manual || ended.receipt.is_some() || view.state.promotion.is_none() {
         return None;
     }
     let since = view.memory.epoch_since?;
-    let pause = pause_after(view.memory.short_epochs, view.state.settings.failover_pause_ms);
+    let pause = failover_delay(view.memory.short_epochs, view.state.settings.failover_pause_ms);
     if view.now.since(since) >= pause {
         return None;
     }
     let until = since.plus(pause);
-    let reason = Reason::shut(
+    let reason = Reason::blocked(
         "no-flapping",
         format!(
             "the last change of primary was {} s ago",
@@ -343,13 +343,13 @@ fn hold_back(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decis
             pause.as_secs()
         ),
     );
-    Some(Decision::wait("no-flapping", reason).again(until, "the pause between failovers ends"))
+    Some(Decision::wait("no-flapping", reason).recheck_at(until, "the pause between failovers ends"))
 }
 
 /// Returns how long an epoch must last before an automatic failover may end it. The delay is zero after a stable epoch,
 /// and doubles with each consecutive short one, up to `longest_ms`. A single second failure is therefore handled
 /// immediately, but an unstable network cannot keep moving the primary.
-fn pause_after(short_epochs: u32, longest_ms: u64) -> Duration {
+fn failover_delay(short_epochs: u32, longest_ms: u64) -> Duration {
     let doubled = if short_epochs == 0 {
         0
     } else {
@@ -360,19 +360,19 @@ fn pause_after(short_epochs: u32, longest_ms: u64) -> Duration {
 
 /// Resolves a pledge to the next epoch while the lease holder is healthy. That voter cannot support the holder until
 /// the epoch is granted, so it is granted to the holder itself, which continues without interruption.
-pub(super) fn mend_stray_pledge(
+pub(super) fn repair_orphaned_pledge(
     view: &CoordinatorView<'_>,
     holder: NodeId,
 ) -> Option<Decision<ClusterAction>> {
     let epoch = view.state.epoch;
-    let stray = view
+    let has_orphaned_pledge = view
         .reports
         .reports
         .values()
         .any(|(_, report)| report.pledge > epoch);
-    let well = holder_is_well(view, holder);
+    let is_healthy = holder_is_healthy(view, holder);
     let since = view.memory.stray_pledge_since?;
-    if !stray || !well || view.now.since(since) < view.state.settings.timing.renew() {
+    if !has_orphaned_pledge || !is_healthy || view.now.since(since) < view.state.settings.timing.renew() {
         return None;
     }
     let why = format!(
@@ -380,12 +380,12 @@ pub(super) fn mend_stray_pledge(
         epoch.next(),
         view.name(holder)
     );
-    go_on_in_the_next(view, holder, "mend-stray-pledge", why, Clone::clone)
+    regrant_to_holder(view, holder, "mend-stray-pledge", why, Clone::clone)
 }
 
 /// Grants the next epoch to the current lease holder without interrupting it. `change` derives the new synchronous rule
 /// from the current one.
-pub(super) fn go_on_in_the_next(
+pub(super) fn regrant_to_holder(
     view: &CoordinatorView<'_>,
     holder: NodeId,
     rule: &str,
@@ -409,9 +409,9 @@ pub(super) fn go_on_in_the_next(
         at: view.wall,
         decided: None,
     };
-    let gates = gate::check(&view.state, &change);
+    let checks = promotion_gate::check(&view.state, &change);
     Some(Decision {
-        reasons: gates.clone(),
-        ..Decision::act(rule, view.grant(change, &gates))
+        reasons: checks.clone(),
+        ..Decision::execute(rule, view.propose_grant(change, &checks))
     })
 }

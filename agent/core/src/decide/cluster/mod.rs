@@ -4,30 +4,30 @@
 //! the promotion gate's result still holds.
 
 mod candidate;
-mod creation;
-mod duties;
+mod bootstrap;
+mod scheduled_jobs;
 mod existing_data;
 mod failover;
-mod heard;
-mod level;
+mod reports;
+mod feature_level;
 mod pauses;
 mod procedures;
 mod site;
 mod stonith;
 
-pub use duties::is_heard_of;
-pub use heard::Word;
+pub use scheduled_jobs::is_reported;
+pub use reports::PrimaryWalEstimate;
 pub use procedures::switchover_checks;
 
 use super::Decision;
-use crate::cluster::{ClusterState, Command, DutyKind, EpochChange, Release};
+use crate::cluster::{ClusterState, Command, JobKind, EpochChange, Release};
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::pg::Lsn;
 use crate::reason::Reason;
 use crate::time::{MonoTime, WallTime};
 use crate::view::{ClusterView, FenceReceipt, NodeReport, Server};
 use failover::Assessment;
-use procedures::{Primary, Runner};
+use procedures::{Primary, ProcedureEvaluator};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub struct CoordinatorMemory {
     /// Each voter's last reply: when it arrived, and how much longer the voter was bound.
     pub bound: BTreeMap<NodeId, (MonoTime, Duration)>,
     /// The release round in progress.
-    pub round: Option<Round>,
+    pub round: Option<ReleaseRound>,
     /// When this coordinator first saw the current epoch.
     pub epoch_since: Option<MonoTime>,
     /// The number of consecutive epochs before this one that lasted less than `failover_pause_ms`.
@@ -65,7 +65,7 @@ pub struct CoordinatorMemory {
     /// This coordinator's attempts to power off the current lease holder.
     pub stonith: Option<StonithProgress>,
     /// Since when each running scheduled job has been missing from its node's reports.
-    pub duty_silent_since: BTreeMap<DutyKind, MonoTime>,
+    pub duty_silent_since: BTreeMap<JobKind, MonoTime>,
     /// The last contact with a majority of the voters.
     #[serde(default)]
     pub contact: Option<MonoTime>,
@@ -74,7 +74,7 @@ pub struct CoordinatorMemory {
     pub reconnected: Option<MonoTime>,
     /// The known end of the current lease holder's WAL.
     #[serde(default)]
-    pub word: Word,
+    pub word: PrimaryWalEstimate,
     /// Since when each member's agent is known to support a higher feature level than the cluster's.
     #[serde(default)]
     pub understands: BTreeMap<NodeId, MonoTime>,
@@ -96,7 +96,7 @@ pub struct StonithProgress {
 
 /// The replies to [`ClusterAction::AskRelease`] for one epoch.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Round {
+pub struct ReleaseRound {
     /// The epoch that the nodes are asked to pledge to.
     pub epoch: Epoch,
     pub started: MonoTime,
@@ -132,60 +132,60 @@ pub enum ClusterAction {
 }
 
 /// The age beyond which a report is stale.
-pub const FRESH: Duration = Duration::from_millis(3_000);
+pub const REPORT_MAX_AGE: Duration = Duration::from_millis(3_000);
 
 /// A procedure fails if a node that it needs has not reported for this long.
 const NODE_LOST_AFTER: Duration = Duration::from_secs(300);
 
 /// The rule of the decision for a cluster with a healthy primary and nothing to do.
-pub const HOLDER_IS_WELL: &str = "holder-is-well";
+pub const PRIMARY_HEALTHY_RULE: &str = "holder-is-well";
 
 /// Returns the coordinator's next actions.
 #[must_use]
 pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     if view.state.cluster_id.is_empty() {
-        return Decision::rest("not-founded");
+        return Decision::idle("not-founded");
     }
     if let Some(decision) = pauses::decide(view) {
         return decision;
     }
     let Some(holder) = view.state.holder else {
-        let mut runner = Runner::new(view, Primary::None);
-        let decision = level::raise(view)
-            .or_else(|| runner.advance())
-            .or_else(|| runner.control())
+        let mut runner = ProcedureEvaluator::new(view, Primary::None);
+        let decision = feature_level::raise(view)
+            .or_else(|| runner.run_others())
+            .or_else(|| runner.run_controlling())
             .or_else(|| site::decide(view))
-            .unwrap_or_else(|| creation::decide(view));
+            .unwrap_or_else(|| bootstrap::decide(view));
         return runner.finish(decision);
     };
     match failover::assess(view, holder) {
         Assessment::Unknown(decision) => decision,
         Assessment::Ended(ended) => {
-            let mut runner = Runner::new(view, Primary::Ended(&ended));
+            let mut runner = ProcedureEvaluator::new(view, Primary::Ended(&ended));
             let decision = runner
-                .control()
-                .unwrap_or_else(|| failover::replace(view, &ended));
+                .run_controlling()
+                .unwrap_or_else(|| failover::replace_primary(view, &ended));
             runner.finish(decision)
         }
         Assessment::Serving => {
-            let mut runner = Runner::new(view, Primary::Serving(holder));
+            let mut runner = ProcedureEvaluator::new(view, Primary::Serving(holder));
             let decision = runner
-                .control()
-                .or_else(|| failover::mend_stray_pledge(view, holder))
-                .or_else(|| level::raise(view))
-                .or_else(|| level::name_the_data(view, holder))
-                .or_else(|| runner.advance())
+                .run_controlling()
+                .or_else(|| failover::repair_orphaned_pledge(view, holder))
+                .or_else(|| feature_level::raise(view))
+                .or_else(|| feature_level::add_data_ids_to_rule(view, holder))
+                .or_else(|| runner.run_others())
                 .or_else(|| procedures::scheduled_restart(view, holder))
-                .or_else(|| duties::decide(view))
-                .unwrap_or_else(|| Decision::rest(HOLDER_IS_WELL));
+                .or_else(|| scheduled_jobs::decide(view))
+                .unwrap_or_else(|| Decision::idle(PRIMARY_HEALTHY_RULE));
             runner.finish(decision)
         }
     }
 }
 
 impl CoordinatorView<'_> {
-    fn fresh(&self, node: NodeId) -> Option<&NodeReport> {
-        self.reports.fresh(node, self.now, FRESH).map(|report| &**report)
+    fn fresh_report(&self, node: NodeId) -> Option<&NodeReport> {
+        self.reports.fresh(node, self.now, REPORT_MAX_AGE).map(|report| &**report)
     }
 
     fn name(&self, node: NodeId) -> String {
@@ -199,8 +199,8 @@ impl CoordinatorView<'_> {
     }
 
     /// Uses the node's own report, because the primary may not have noticed yet that an old connection is gone.
-    fn streams(&self, node: NodeId) -> bool {
-        let pg = self.fresh(node).and_then(|report| report.pg.as_ref());
+    fn is_streaming(&self, node: NodeId) -> bool {
+        let pg = self.fresh_report(node).and_then(|report| report.pg.as_ref());
         let receiver = pg.and_then(|pg| match &pg.server {
             Server::Standby(standby) => standby.receiver.as_ref(),
             _ => None,
@@ -209,22 +209,22 @@ impl CoordinatorView<'_> {
     }
 
     /// Returns the data directory ID in the node's latest report, unless that is stale.
-    fn data_of(&self, node: NodeId) -> Option<DataId> {
-        self.fresh(node)?.pg.as_ref()?.data
+    fn data_id_of(&self, node: NodeId) -> Option<DataId> {
+        self.fresh_report(node)?.pg.as_ref()?.data
     }
 
     /// Returns the action that proposes a grant, with the checks that it passed.
-    fn grant(&self, change: EpochChange, gates: &[Reason]) -> ClusterAction {
-        let mut change = change.decided_in(&self.state, gates);
+    fn propose_grant(&self, change: EpochChange, checks: &[Reason]) -> ClusterAction {
+        let mut change = change.with_gate_decision(&self.state, checks);
         // Agents of an earlier level would drop the field.
         if let Some(decided) = change.decided.as_mut().filter(|_| self.state.level >= 3) {
-            decided.steps = self.steps();
+            decided.steps = self.step_durations();
         }
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
     }
 
     /// Returns the durations of the steps so far whose start this coordinator has seen.
-    fn steps(&self) -> Vec<(String, u64)> {
+    fn step_durations(&self) -> Vec<(String, u64)> {
         let Some(round) = &self.memory.round else {
             return Vec::new();
         };

@@ -17,7 +17,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
             request: RequestId(format!("pause-until-{}", until.0)),
             at: view.wall,
         };
-        return Some(Decision::act("pause-is-over", ClusterAction::Propose(command)));
+        return Some(Decision::execute("pause-is-over", ClusterAction::Propose(command)));
     }
     let mut ends = state.maintenance_until.iter();
     let (node, until) = ends.find(|(_, until)| **until <= view.wall)?;
@@ -28,7 +28,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         at: view.wall,
         until: None,
     };
-    Some(Decision::act(
+    Some(Decision::execute(
         "maintenance-is-over",
         ClusterAction::Propose(command),
     ))

@@ -1,7 +1,7 @@
 //! Chooses the standby leader: the node of a standby cluster that streams from the source cluster.
 
 use super::{ClusterAction, CoordinatorView};
-use crate::cluster::{Command, Following, SiteAct};
+use crate::cluster::{Command, StandbyClusterState, SiteCommand};
 use crate::decide::Decision;
 use crate::ids::NodeId;
 use crate::pg::Position;
@@ -10,12 +10,12 @@ use crate::view::{PgObservation, Server, StandbyView};
 use std::cmp::Reverse;
 
 /// How long a new standby cluster waits for a node that may have data, in milliseconds.
-const DATA_AWAITED_MS: u64 = 30_000;
+const DATA_WAIT_MS: u64 = 30_000;
 
-pub(super) fn command(view: &CoordinatorView<'_>, act: SiteAct) -> Command {
+pub(super) fn command(view: &CoordinatorView<'_>, site_command: SiteCommand) -> Command {
     Command::Site {
         request: None,
-        act,
+        act: site_command,
         at: view.wall,
     }
 }
@@ -23,41 +23,41 @@ pub(super) fn command(view: &CoordinatorView<'_>, act: SiteAct) -> Command {
 /// Returns `None` unless this is a standby cluster.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let following = view.state.following.as_ref()?;
-    let best = leader(view).filter(|node| !may_find_data(view, following, *node));
-    Some(match appoint(view, best) {
-        Ok(_) => Decision::rest("follows-the-other-site"),
+    let best = best_leader(view).filter(|node| !may_find_data(view, following, *node));
+    Some(match ensure_leader(view, best) {
+        Ok(_) => Decision::idle("follows-the-other-site"),
         Err(decision) => *decision,
     })
 }
 
 /// Returns the standby leader once it is `best`. Until then, the error is the decision that appoints it or waits.
-pub(super) fn appoint(
+pub(super) fn ensure_leader(
     view: &CoordinatorView<'_>,
     best: Option<NodeId>,
 ) -> Result<NodeId, Box<Decision<ClusterAction>>> {
-    let Some(lead) = best.or(view.state.creator) else {
-        let reason = Reason::shut(
+    let Some(chosen) = best.or(view.state.creator) else {
+        let reason = Reason::blocked(
             "data-nodes-reported",
             "waiting for the data nodes to report",
             "Start the agents on the data nodes.",
         );
         return Err(Box::new(Decision::wait("wait-for-data-nodes", reason)));
     };
-    if view.state.creator != Some(lead) {
-        let command = command(view, SiteAct::Lead { node: lead });
-        return Err(Box::new(Decision::act(
+    if view.state.creator != Some(chosen) {
+        let command = command(view, SiteCommand::Lead { node: chosen });
+        return Err(Box::new(Decision::execute(
             "lead-the-site",
             ClusterAction::Propose(command),
         )));
     }
-    Ok(lead)
+    Ok(chosen)
 }
 
 /// Returns whether `best` would copy the source cluster although a node that has not reported yet may hold a restored
 /// backup.
-fn may_find_data(view: &CoordinatorView<'_>, following: &Following, best: NodeId) -> bool {
+fn may_find_data(view: &CoordinatorView<'_>, following: &StandbyClusterState, best: NodeId) -> bool {
     let is_empty = server(view, best).is_some_and(|pg| pg.control.is_none());
-    let is_new = view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_AWAITED_MS;
+    let is_new = view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_WAIT_MS;
     is_empty
         && is_new
         && view
@@ -68,7 +68,7 @@ fn may_find_data(view: &CoordinatorView<'_>, following: &Following, best: NodeId
 
 fn server<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a PgObservation> {
     view.reports
-        .fresh(node, view.now, super::FRESH)
+        .fresh(node, view.now, super::REPORT_MAX_AGE)
         .and_then(|report| report.pg.as_ref())
 }
 
@@ -80,7 +80,7 @@ pub(super) fn standby<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option
 }
 
 /// Returns the reporting data nodes that are neither fenced nor in maintenance.
-fn fit<'a>(view: &'a CoordinatorView<'_>) -> impl Iterator<Item = NodeId> + 'a {
+fn eligible_nodes<'a>(view: &'a CoordinatorView<'_>) -> impl Iterator<Item = NodeId> + 'a {
     let state = &view.state;
     let data = state.data_members().map(|(node, _)| node);
     data.filter(|node| !state.fenced.contains_key(node) && !state.maintenance.contains(node))
@@ -88,28 +88,28 @@ fn fit<'a>(view: &'a CoordinatorView<'_>) -> impl Iterator<Item = NodeId> + 'a {
 }
 
 /// Chooses the standby leader. The current one is kept as long as it is equally able to stream.
-fn leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
+fn best_leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let state = &view.state;
-    let worth = |node: NodeId| {
-        let follows = standby(view, node).map(|standby| standby.position);
+    let rank = |node: NodeId| {
+        let position = standby(view, node).map(|standby| standby.position);
         let has_data = server(view, node).is_some_and(|pg| pg.control.is_some());
         (
-            follows.is_some(),
+            position.is_some(),
             has_data,
-            state.held_back(node).is_none(),
+            state.no_failover_reason(node).is_none(),
             state.creator == Some(node),
-            follows,
+            position,
             Reverse(node),
         )
     };
-    fit(view).max_by_key(|node| worth(*node))
+    eligible_nodes(view).max_by_key(|node| rank(*node))
 }
 
 /// Returns the promotable node with the most WAL. If the standby leader is down, that is another node.
-pub(super) fn furthest(view: &CoordinatorView<'_>) -> Option<NodeId> {
+pub(super) fn most_advanced(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let state = &view.state;
-    let candidates = fit(view).filter(|node| state.held_back(*node).is_none());
-    let there = candidates.filter_map(|node| {
+    let candidates = eligible_nodes(view).filter(|node| state.no_failover_reason(*node).is_none());
+    let ranked = candidates.filter_map(|node| {
         let position: Position = standby(view, node)?.position;
         Some((
             position,
@@ -118,5 +118,5 @@ pub(super) fn furthest(view: &CoordinatorView<'_>) -> Option<NodeId> {
             Reverse(node),
         ))
     });
-    there.max().map(|(.., Reverse(node))| node)
+    ranked.max().map(|(.., Reverse(node))| node)
 }

@@ -1,8 +1,8 @@
 //! Powers off the machine of a lost lease holder, concurrently with the failover. The promotion gate decides whether a
 //! grant waits for it.
 
-use super::{ClusterAction, CoordinatorView, Round, candidate};
-use crate::cluster::{StonithMode, own_word};
+use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate};
+use crate::cluster::{StonithMode, self_fencing_proof};
 use crate::decide::Decision;
 use crate::ids::NodeId;
 use crate::reason::Reason;
@@ -12,18 +12,18 @@ const ID: &str = "fence-device-works";
 
 /// Adds a power-off of the lease holder to `decision`, if STONITH is enabled and the holder is not yet known to be
 /// fenced.
-pub(super) fn beside(
+pub(super) fn add_power_off(
     view: &CoordinatorView<'_>,
     holder: NodeId,
-    round: Option<&Round>,
+    round: Option<&ReleaseRound>,
     mut decision: Decision<ClusterAction>,
 ) -> Decision<ClusterAction> {
     let settings = &view.state.settings;
     let none = BTreeMap::new();
     let released = round.map_or(&none, |round| &round.released);
     if settings.stonith == StonithMode::None
-        || view.state.holder_off().is_some()
-        || own_word(&view.state, candidate::newest_word(view).as_ref(), released).is_some()
+        || view.state.holder_power_off_proof().is_some()
+        || self_fencing_proof(&view.state, candidate::current_receipt(view).as_ref(), released).is_some()
     {
         return decision;
     }
@@ -54,13 +54,13 @@ pub(super) fn beside(
     } else if let Some(ended) = progress.and_then(|progress| progress.ended)
         && decision.wake_at.is_none()
     {
-        decision = decision.again(ended.plus(pause), "retry powering off the old primary");
+        decision = decision.recheck_at(ended.plus(pause), "retry powering off the old primary");
     }
     let found = match progress.and_then(|progress| progress.failure.as_deref()) {
         Some(failure) => format!("could not power off node \"{name}\" (attempts: {tries}): {failure}"),
         None => format!("node \"{}\" is powering off node \"{name}\"", view.name(view.me)),
     };
-    decision.because(Reason::shut(
+    decision.with_reason(Reason::blocked(
         ID,
         found,
         format!(

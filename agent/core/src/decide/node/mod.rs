@@ -4,16 +4,16 @@
 //! ([`primary`]). A server that is found writable without a grant is killed. Every other server follows the lease
 //! holder ([`standby`]), or waits.
 
-mod ailing;
-mod at_work;
-mod copying;
-mod creation;
-mod effects;
+mod unhealthy;
+mod busy;
+mod copy_source;
+mod bootstrap;
+mod config_alerts;
 mod fenced;
 mod paused;
-mod presence;
+mod standby_liveness;
 mod primary;
-mod recovery;
+mod recovery_stall;
 mod reinit;
 mod removed;
 mod replay;
@@ -21,18 +21,18 @@ mod restarts;
 mod restoring;
 mod site;
 mod slots;
-mod stalled;
+mod not_streaming;
 mod standby;
 mod successor;
 mod sync;
 mod upgrading;
 
-pub use ailing::{AILMENTS, give_way};
-pub use at_work::decide_at_work;
-pub use copying::{LOOK_FOR_A_BACKUP, Rung};
-pub use effects::Effect;
-pub use presence::Presence;
-pub use recovery::Recovery;
+pub use unhealthy::{HEALTH_CHECKS, fence_if_unhealthy};
+pub use busy::decide_while_busy;
+pub use copy_source::{FIND_BACKUP_RULE, CopySource};
+pub use config_alerts::Effect;
+pub use standby_liveness::StandbyLiveness;
+pub use recovery_stall::RecoveryStallDetector;
 pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};
 
@@ -70,12 +70,12 @@ pub struct NodeView<'a> {
     pub watchdog: Option<WatchdogReport>,
     /// The latest complete backup in the repositories: `None` until they were searched, and `Some(None)` if there is
     /// none.
-    pub backup: Option<Option<BackupSight>>,
+    pub backup: Option<Option<RestorableBackup>>,
 }
 
 /// A backup that could be restored here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupSight {
+pub struct RestorableBackup {
     pub id: String,
     pub timeline: TimelineId,
     /// The WAL from `start` to `stop` makes the backup consistent.
@@ -130,11 +130,11 @@ pub struct NodeMemory {
     /// When each missing member of the synchronous set last confirmed WAL.
     pub absent_since: BTreeMap<NodeId, MonoTime>,
     #[serde(default)]
-    pub presence: Presence,
+    pub presence: StandbyLiveness,
     /// Since when this standby has not been streaming although it has an upstream.
     pub not_streaming_since: Option<MonoTime>,
     #[serde(default)]
-    pub recovery: Recovery,
+    pub recovery: RecoveryStallDetector,
     /// The switchover whose preparatory checkpoint has completed.
     pub checkpoint_for: Option<RequestId>,
     /// Since when a writable server without a valid lease is being adopted.
@@ -146,7 +146,7 @@ pub struct NodeMemory {
     pub jobs_failed: u32,
     /// The sources from which a copy has failed in this epoch.
     #[serde(default)]
-    pub failed_rungs: BTreeSet<Rung>,
+    pub failed_rungs: BTreeSet<CopySource>,
     /// The agent's incarnation.
     #[serde(default)]
     pub start: u64,
@@ -214,7 +214,7 @@ pub struct Conf {
 impl Conf {
     /// Returns the configuration of `node` with no upstream and an unsatisfiable synchronous rule.
     #[must_use]
-    pub fn alone(state: &ClusterState, node: NodeId) -> Conf {
+    pub fn without_upstream(state: &ClusterState, node: NodeId) -> Conf {
         Conf {
             upstream: None,
             slot: None,
@@ -328,10 +328,10 @@ impl Grant {
 }
 
 /// The delay before a failed long job is retried.
-const RETRY_JOB: Duration = Duration::from_secs(2);
+const JOB_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The maximum delay between two copies. The delay grows because each copy forces a checkpoint and a WAL switch on its
 /// source.
-const RETRY_COPY_MAX: Duration = Duration::from_secs(30);
+const MAX_COPY_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Returns the next actions for this node's server.
 #[must_use]
@@ -339,12 +339,12 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some(decision) = removed::decide(view) {
         return decision;
     }
-    let stray = strays(view);
-    let mut decision = match (&view.pg.server, stray) {
+    let divergence = ungranted_write(view);
+    let mut decision = match (&view.pg.server, divergence) {
         // A grant that this agent has not seen yet may explain the write. Do not start the server meanwhile, because a
         // start as a standby would erase the evidence.
-        (Server::Down, Some(why)) if !knows_its_grants(view) => {
-            let reason = Reason::shut(
+        (Server::Down, Some(why)) if !has_seen_all_grants(view) => {
+            let reason = Reason::blocked(
                 "newest-epoch-known",
                 format!(
                     "{why} known to this agent (pledged epoch: {}, latest known epoch: {})",
@@ -363,17 +363,17 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             }
         }
         (Server::Down, Some(why)) => {
-            Decision::act("written-without-a-grant", NodeAction::MarkStrayed { why })
+            Decision::execute("written-without-a-grant", NodeAction::MarkStrayed { why })
         }
         // Stop the server first, then mark the data directory.
-        (_, Some(why)) if knows_its_grants(view) => {
-            decide_for_a_well_server(view).then(NodeAction::MarkStrayed { why })
+        (_, Some(why)) if has_seen_all_grants(view) => {
+            decide_by_role(view).then(NodeAction::MarkStrayed { why })
         }
-        (_, Some(_)) => decide_for_a_well_server(view),
-        (_, None) => give_way(view).unwrap_or_else(|| decide_for_a_well_server(view)),
+        (_, Some(_)) => decide_by_role(view),
+        (_, None) => fence_if_unhealthy(view).unwrap_or_else(|| decide_by_role(view)),
     };
-    decision.reasons.extend(ailing::reasons(view));
-    decision.reasons.extend(effects::reasons(view));
+    decision.reasons.extend(unhealthy::reasons(view));
+    decision.reasons.extend(config_alerts::reasons(view));
     decision.reasons.extend(slots::not_ready(view));
     decision
 }
@@ -381,20 +381,20 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
 /// Returns whether the state includes every epoch that this node may have been granted. A node is granted only epochs
 /// that it has pledged to. If its pledge is ahead, a newly started agent may have an outdated state until it has
 /// applied its own start entry.
-fn knows_its_grants(view: &NodeView<'_>) -> bool {
-    let shown = view.state.present.get(&view.me) == Some(&view.memory.start);
-    view.pledge <= view.state.epoch || shown
+fn has_seen_all_grants(view: &NodeView<'_>) -> bool {
+    let applied_start_entry = view.state.present.get(&view.me) == Some(&view.memory.start);
+    view.pledge <= view.state.epoch || applied_start_entry
 }
 
 /// Describes the evidence that the server was writable without a grant, unless the data directory is already marked as
 /// diverged.
-fn strays(view: &NodeView<'_>) -> Option<String> {
+fn ungranted_write(view: &NodeView<'_>) -> Option<String> {
     let state = &view.state;
     let pg = &view.pg;
     // A newly started agent may not have applied the first grant yet, but its pledge shows that there was one.
-    let begun = state.holder.is_some() || view.pledge > state.epoch;
-    let others = state.system_id.is_some() && state.system_id != pg.system_id();
-    if pg.strayed.is_some() || view.memory.restored.is_some() || !begun || others {
+    let is_bootstrapped = state.holder.is_some() || view.pledge > state.epoch;
+    let is_foreign = state.system_id.is_some() && state.system_id != pg.system_id();
+    if pg.strayed.is_some() || view.memory.restored.is_some() || !is_bootstrapped || is_foreign {
         return None;
     }
     let granted = |timeline: TimelineId| {
@@ -416,12 +416,12 @@ fn strays(view: &NodeView<'_>) -> Option<String> {
     }
 }
 
-fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
+fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     match &view.pg.server {
         Server::Unusable { why } => {
             return Decision::wait(
                 "data-directory-unusable",
-                Reason::shut(
+                Reason::blocked(
                     "data-directory-usable",
                     why.clone(),
                     "Fix the reported problem with the data directory.",
@@ -431,7 +431,7 @@ fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::Busy { job } => {
             return Decision::wait(
                 "job-at-work",
-                Reason::shut(
+                Reason::blocked(
                     "server-free",
                     format!("an operation is in progress: {job}"),
                     "Wait for the operation to finish.",
@@ -463,7 +463,7 @@ fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
         return decision;
     }
     let decision = match view.state.holder {
-        None => creation::decide(view),
+        None => bootstrap::decide(view),
         Some(holder) if holder == view.me => primary::decide(view),
         Some(holder) => standby::decide(view, holder),
     };
@@ -471,7 +471,7 @@ fn decide_for_a_well_server(view: &NodeView<'_>) -> Decision<NodeAction> {
 }
 
 fn foreign_data(ours: SystemId, found: SystemId) -> Decision<NodeAction> {
-    let reason = Reason::shut(
+    let reason = Reason::blocked(
         "data-is-of-this-cluster",
         format!("the data directory has system identifier {found}, but the cluster has {ours}"),
         "Nothing was changed. Set \"data_dir\" to an empty directory, or move the existing data away.",
@@ -480,48 +480,48 @@ fn foreign_data(ours: SystemId, found: SystemId) -> Decision<NodeAction> {
 }
 
 impl NodeView<'_> {
-    fn alone(&self) -> Conf {
-        Conf::alone(&self.state, self.me)
+    fn without_upstream(&self) -> Conf {
+        Conf::without_upstream(&self.state, self.me)
     }
 
     /// Returns the configuration for a standby of `holder`.
-    fn following(&self, holder: NodeId) -> Option<Conf> {
+    fn standby_conf(&self, holder: NodeId) -> Option<Conf> {
         Some(Conf {
-            upstream: Some(self.upstream(self.source(holder))?),
+            upstream: Some(self.upstream(self.replication_source(holder))?),
             slot: Some(self.state.slot_name(self.me)),
-            ..self.alone()
+            ..self.without_upstream()
         })
     }
 
     /// Returns the node to stream from: the standby named by `replicatefrom` while that standby is streaming, and
     /// otherwise `holder`.
-    fn source(&self, holder: NodeId) -> NodeId {
+    fn replication_source(&self, holder: NodeId) -> NodeId {
         let named = self
             .state
             .streams_from(self.me)
             .filter(|_| !self.must_confirm_commits());
         let named = named.and_then(|named| self.peers.iter().find(|report| report.node == named));
         named
-            .filter(|report| copying::streams(self, report).is_some())
+            .filter(|report| copy_source::streaming_position(self, report).is_some())
             .map_or(holder, |report| report.node)
     }
 
     /// Returns whether strict mode blocks commits unless cascading standbys, such as this one, connect to the primary.
     fn must_confirm_commits(&self) -> bool {
         let state = &self.state;
-        let is_strict = state.settings.sync_mode == SyncMode::Strict && state.may_be_waited_for(self.me);
+        let is_strict = state.settings.sync_mode == SyncMode::Strict && state.may_be_synchronous(self.me);
         state
             .sync_rule()
-            .filter(|_| is_strict && !state.follows_another_site())
+            .filter(|_| is_strict && !state.is_standby_cluster())
             .is_some_and(|rule| {
                 let direct = self.peers.iter().filter(|it| {
                     rule.members.contains(&it.node)
                         && state
                             .streams_from(it.node)
                             .is_none_or(|source| source == rule.primary)
-                        && copying::streams(self, it).is_some()
+                        && copy_source::streaming_position(self, it).is_some()
                 });
-                direct.count() < state.standbys_wanted() as usize
+                direct.count() < state.required_standbys() as usize
             })
     }
 
@@ -530,17 +530,17 @@ impl NodeView<'_> {
     fn upstream(&self, holder: NodeId) -> Option<Upstream> {
         let (host, port) = self.state.replication_address(holder)?;
         let mut reports = self.peers.iter().chain(&self.holder);
-        let told = reports.find_map(|report| {
+        let reported = reports.find_map(|report| {
             let pg = report.pg.as_ref().filter(|_| report.node == holder)?;
             pg.certified
         });
         // Without a report from the upstream, keep the current setting.
-        let was = || {
-            let now = self.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
-            now.is_some_and(|now| now.certified && (now.host.as_str(), now.port) == (host, port))
+        let current_setting = || {
+            let current = self.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
+            current.is_some_and(|current| current.certified && (current.host.as_str(), current.port) == (host, port))
         };
         Some(Upstream {
-            certified: told.unwrap_or_else(was),
+            certified: reported.unwrap_or_else(current_setting),
             host: host.to_owned(),
             port,
             outside: false,
@@ -559,7 +559,7 @@ impl NodeView<'_> {
     /// Like `may_retry`, with an exponential backoff for copies.
     fn may_copy(&self) -> Result<(), MonoTime> {
         let doubled = self.memory.jobs_failed.saturating_sub(1).min(8);
-        let pause = RETRY_JOB.saturating_mul(1 << doubled).min(RETRY_COPY_MAX);
+        let pause = JOB_RETRY_DELAY.saturating_mul(1 << doubled).min(MAX_COPY_RETRY_DELAY);
         match self.memory.job_failed_at {
             Some(at) if self.now < at.plus(pause) => Err(at.plus(pause)),
             _ => self.may_retry(),
@@ -570,8 +570,8 @@ impl NodeView<'_> {
     /// retry.
     fn may_retry(&self) -> Result<(), MonoTime> {
         match self.memory.job_failed_at {
-            Some(at) if self.now < at.plus(RETRY_JOB) => Err(at.plus(RETRY_JOB)),
-            _ => match ailing::pause_between_starts(&self.pg.vitals) {
+            Some(at) if self.now < at.plus(JOB_RETRY_DELAY) => Err(at.plus(JOB_RETRY_DELAY)),
+            _ => match unhealthy::restart_delay(&self.pg.vitals) {
                 Some(left) => Err(self.now.plus(left)),
                 None => Ok(()),
             },
@@ -587,8 +587,8 @@ pub fn wanted_slots(
     state: &ClusterState,
     positions: &BTreeMap<NodeId, Lsn>,
 ) -> BTreeMap<String, Option<Lsn>> {
-    let others = state.data_members().filter(|(id, _)| *id != me);
-    others
+    let is_foreign = state.data_members().filter(|(id, _)| *id != me);
+    is_foreign
         .map(|(id, _)| (state.slot_name(id), positions.get(&id).copied()))
         .collect()
 }

@@ -12,11 +12,11 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
         return decision;
     };
     let stops = decision.actions.iter().any(NodeAction::stops_standby);
-    let resumes = view.memory.stopped_by_agent || restarts::is_at_work(view);
+    let resumes = view.memory.stopped_by_agent || restarts::is_this_nodes_turn(view);
     // A manual failover also works during a pause, and needs the old primary to release its lease.
     let fences = matches!(decision.actions.as_slice(), [NodeAction::Fence { .. }]);
     let yields = fences && view.state.failover_order.is_some();
-    let (found, next) = match view.pg.server {
+    let (detail, hint) = match view.pg.server {
         Server::Down | Server::NoData if !resumes && !yields => (
             "PostgreSQL is not running",
             "Run \"pgctl resume\", or start PostgreSQL manually.",
@@ -26,8 +26,8 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
         }
         _ => return decision,
     };
-    let found = format!("{found}, and the cluster is paused: {}", pause.reason);
-    let mut waiting = Decision::wait("paused", Reason::shut("automation-is-on", found, next));
+    let detail = format!("{detail}, and the cluster is paused: {}", pause.reason);
+    let mut waiting = Decision::wait("paused", Reason::blocked("automation-is-on", detail, hint));
     if stops {
         waiting.reasons.extend(decision.reasons);
     }

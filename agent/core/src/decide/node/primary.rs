@@ -1,37 +1,37 @@
 //! Decisions on the lease holder's node. Its server is promoted and kept writable only under a valid lease, and is
 //! fenced otherwise.
 
-use super::{Conf, Decision, Grant, NodeAction, NodeView, ailing, sync};
+use super::{Conf, Decision, Grant, NodeAction, NodeView, unhealthy, sync};
 use crate::cluster::SwitchoverPhase;
 use crate::ids::NodeId;
 use crate::reason::Reason;
-use crate::units::Span;
+use crate::units::HumanDuration;
 use crate::view::{PrimaryView, Server, StandbyView, WatchdogState};
 use std::time::Duration;
 
 pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     let fenced = view.lease.fenced >= epoch;
-    if !fenced && let Some(end) = turned_off(view) {
-        return end;
+    if !fenced && let Some(fence) = fence_if_powered_off(view) {
+        return fence;
     }
     match &view.pg.server {
         Server::Primary(_) | Server::Unresponsive { .. } if view.lease.suspended && !fenced => {
-            let reason = Reason::shut(
+            let reason = Reason::blocked(
                 "lease-valid",
                 format!("the lease for epoch {epoch} has expired, and the server is suspended"),
                 "Restore the network between the agents. The server resumes if no other node has taken over.",
             );
-            yields(view).unwrap_or_else(|| Decision::wait("suspended", reason))
+            yield_to_manual_failover(view).unwrap_or_else(|| Decision::wait("suspended", reason))
         }
-        Server::NoData if !fenced => Decision::act(
+        Server::NoData if !fenced => Decision::execute(
             "holder-lost-its-data",
             NodeAction::Fence {
                 epoch,
                 why: "the data directory is empty".to_owned(),
             },
         ),
-        Server::Down if !fenced && was_writable(view) => Decision::act(
+        Server::Down if !fenced && was_writable(view) => Decision::execute(
             "server-died",
             NodeAction::Fence {
                 epoch,
@@ -40,7 +40,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         ),
         // The server cannot run, and no other node could take over while this one keeps the lease.
         Server::Down if !fenced && (is_damaged(view) || view.memory.job_failed_at.is_some()) => {
-            Decision::act(
+            Decision::execute(
                 "holder-cannot-start",
                 NodeAction::Fence {
                     epoch,
@@ -49,7 +49,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             )
         }
         // Each start succeeds but none lasts, so the lease must be released.
-        Server::Down if !fenced && view.pg.vitals.crash_loops() => Decision::act(
+        Server::Down if !fenced && view.pg.vitals.is_crash_looping() => Decision::execute(
             "holder-crash-loops",
             NodeAction::Fence {
                 epoch,
@@ -61,7 +61,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         ),
         Server::Down if is_damaged(view) => Decision::wait(
             "data-broken",
-            Reason::shut(
+            Reason::blocked(
                 "data-is-whole",
                 "pg_rewind was interrupted",
                 "Wait for another node to become primary.",
@@ -69,30 +69,30 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         ),
         Server::Down => match view.may_retry() {
             // Without an upstream, the server replays all its WAL and can then report its end.
-            Ok(()) => Decision::act("start-to-be-promoted", NodeAction::Start { conf: view.alone() }),
-            Err(at) => Decision::rest("start-failed").again(at, "try to start the server again"),
+            Ok(()) => Decision::execute("start-to-be-promoted", NodeAction::Start { conf: view.without_upstream() }),
+            Err(at) => Decision::idle("start-failed").recheck_at(at, "try to start the server again"),
         },
         Server::Standby(_) if fenced => wait_for_new_epoch(view),
         Server::Standby(standby) => promote(view, standby),
-        Server::Primary(_) if fenced => Decision::act(
+        Server::Primary(_) if fenced => Decision::execute(
             "writable-after-its-fence",
             NodeAction::Fence {
                 epoch,
                 why: "the epoch has ended".to_owned(),
             },
         ),
-        Server::Primary(primary) => keep(view, primary),
+        Server::Primary(primary) => maintain_primary(view, primary),
         Server::NoData => wait_for_new_epoch(view),
         // The shutdown has a deadline, and nothing else replaces a server that hangs at this step.
         Server::Starting | Server::Unresponsive { .. } if !fenced && view.lease.valid && must_stop(view) => {
             stop_for_switchover(view)
         }
-        Server::Starting => Decision::rest("server-starting"),
-        Server::Unresponsive { why } => yields(view).filter(|_| !fenced).unwrap_or_else(|| Decision::wait(
+        Server::Starting => Decision::idle("server-starting"),
+        Server::Unresponsive { why } => yield_to_manual_failover(view).filter(|_| !fenced).unwrap_or_else(|| Decision::wait(
             "server-unresponsive",
-            Reason::shut("server-answers", why.clone(), "Another node takes over if PostgreSQL serves no one. To force that, run \"pgctl failover\"."),
+            Reason::blocked("server-answers", why.clone(), "Another node takes over if PostgreSQL serves no one. To force that, run \"pgctl failover\"."),
         )),
-        Server::Unusable { .. } | Server::Busy { .. } => Decision::rest("server-not-free"),
+        Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
     }
 }
 
@@ -107,7 +107,7 @@ fn must_stop(view: &NodeView<'_>) -> bool {
 
 fn stop_for_switchover(view: &NodeView<'_>) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
-    Decision::act("stop-for-switchover", NodeAction::Shutdown { epoch })
+    Decision::execute("stop-for-switchover", NodeAction::Shutdown { epoch })
 }
 
 /// Returns whether the data directory is unusable as a primary: a rewind was interrupted, or it was written to without
@@ -118,10 +118,10 @@ fn is_damaged(view: &NodeView<'_>) -> bool {
 
 /// Fences the server if this machine was powered off in the current epoch. Other nodes may already have relied on that
 /// proof, so the restarted machine must not resume the epoch.
-pub(super) fn turned_off(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+pub(super) fn fence_if_powered_off(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let epoch = view.state.epoch;
-    view.state.holder_off()?;
-    Some(Decision::act(
+    view.state.holder_power_off_proof()?;
+    Some(Decision::execute(
         "turned-off-in-this-epoch",
         NodeAction::Fence {
             epoch,
@@ -131,15 +131,15 @@ pub(super) fn turned_off(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
 }
 
 /// Fences the server if an operator has requested a failover to another node.
-pub(super) fn yields(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+pub(super) fn yield_to_manual_failover(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let epoch = view.state.epoch;
-    let order = view.state.failover_order.as_ref();
-    let order = order
-        .filter(|order| order.epoch == epoch && order.to != view.me)
+    let request = view.state.failover_order.as_ref();
+    let request = request
+        .filter(|request| request.epoch == epoch && request.to != view.me)
         // Yielding to a node that has just died would leave the cluster without a primary.
-        .filter(|order| stands(view, order.to))?;
-    let to = view.state.name_of(order.to);
-    Some(Decision::act(
+        .filter(|request| has_running_standby(view, request.to))?;
+    let to = view.state.name_of(request.to);
+    Some(Decision::execute(
         "ordered-to-yield",
         NodeAction::Fence {
             epoch,
@@ -161,7 +161,7 @@ fn was_writable(view: &NodeView<'_>) -> bool {
 fn wait_for_new_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
     Decision::wait(
         "needs-a-new-epoch",
-        Reason::shut(
+        Reason::blocked(
             "epoch-not-over",
             format!("epoch {} has ended on this node", view.state.epoch),
             "Wait for the coordinator to grant a new epoch to this or another node.",
@@ -170,9 +170,9 @@ fn wait_for_new_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
 }
 
 /// Returns a failed check if this node has no lease because it has no guard.
-fn unguarded(view: &NodeView<'_>) -> Option<Reason> {
+fn missing_guard_reason(view: &NodeView<'_>) -> Option<Reason> {
     let why = view.lease.unguarded.as_ref()?;
-    Some(Reason::shut(
+    Some(Reason::blocked(
         "guard-is-up",
         why,
         "The agent starts the guard automatically. If this persists, check the agent log.",
@@ -184,7 +184,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     if standby.position.timeline >= view.state.timeline {
         // The server was already promoted in this epoch and has restarted as a standby. Its writes may be on other
         // nodes, so it needs a new epoch and timeline.
-        return Decision::act(
+        return Decision::execute(
             "promoted-once-already",
             NodeAction::Fence {
                 epoch,
@@ -194,7 +194,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     }
     if view.pg.strayed.is_some() || !view.state.was_granted_with(view.pg.data) {
         // The data directory that is gone may already have accepted writes in this epoch.
-        return Decision::act(
+        return Decision::execute(
             "not-the-data-that-were-granted",
             NodeAction::Fence {
                 epoch,
@@ -203,8 +203,8 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
         );
     }
     if !(view.lease.valid && view.lease.epoch == epoch) {
-        let reason = unguarded(view).unwrap_or_else(|| {
-            Reason::shut(
+        let reason = missing_guard_reason(view).unwrap_or_else(|| {
+            Reason::blocked(
                 "lease-valid",
                 format!("a majority of the voters has not yet confirmed the lease for epoch {epoch}"),
                 "A majority of the agents must be reachable. Start them, or restore the network.",
@@ -217,7 +217,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
         .granted_at
         .is_some_and(|granted| standby.position < granted)
     {
-        return Decision::act(
+        return Decision::execute(
             "behind-its-grant",
             NodeAction::Fence {
                 epoch,
@@ -225,24 +225,24 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
             },
         );
     }
-    if let Some(decision) = without_watchdog(view) {
+    if let Some(decision) = require_watchdog(view) {
         return decision;
     }
     // Until the agent requests the promotion, the server keeps an unsatisfiable synchronous rule. If it is promoted
     // manually, it acknowledges nothing, whatever the state of its agent.
-    let (alone, conf) = (view.alone(), writable_conf(view));
+    let (standby_conf, conf) = (view.without_upstream(), writable_conf(view));
     if !view
         .conf
         .as_ref()
-        .is_some_and(|now| *now == alone || *now == conf)
+        .is_some_and(|current| *current == standby_conf || *current == conf)
     {
-        let alone = NodeAction::Configure {
-            conf: alone,
+        let standby_conf = NodeAction::Configure {
+            conf: standby_conf,
             lineage: None,
         };
-        return Decision::act("prepare-promotion", alone);
+        return Decision::execute("prepare-promotion", standby_conf);
     }
-    Decision::act(
+    Decision::execute(
         "promote",
         NodeAction::Promote {
             grant: Grant {
@@ -255,21 +255,21 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
 }
 
 /// Blocks the promotion if this node requires a watchdog that is not armed.
-fn without_watchdog(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+fn require_watchdog(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let watchdog = view.watchdog.as_ref().filter(|watchdog| watchdog.required)?;
     let epoch = view.state.epoch;
     match watchdog.state {
         WatchdogState::Armed => None,
         WatchdogState::Ready => Some(Decision::wait(
             "watchdog-not-armed-yet",
-            Reason::shut(
+            Reason::blocked(
                 "watchdog-armed",
                 "the lease is held, and the watchdog is being armed",
                 "No action is needed.",
             ),
         )),
         // Release the lease, because another node may have a working watchdog.
-        WatchdogState::Absent => Some(Decision::act(
+        WatchdogState::Absent => Some(Decision::execute(
             "watchdog-cannot-be-armed",
             NodeAction::Fence {
                 epoch,
@@ -288,7 +288,7 @@ fn writable_conf(view: &NodeView<'_>) -> Conf {
         .state
         .sync_rule()
         .map(|rule| view.state.synchronous_standby_names(rule));
-    let base = view.alone();
+    let base = view.without_upstream();
     Conf {
         synchronous_slots: view.state.synchronous_slots(),
         synchronous_standby_names: names.unwrap_or(base.synchronous_standby_names),
@@ -298,13 +298,13 @@ fn writable_conf(view: &NodeView<'_>) -> Conf {
     }
 }
 
-fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
+fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     if !(view.lease.valid && view.lease.epoch == epoch) {
         return adopt(view);
     }
     if primary.position.timeline < view.state.timeline {
-        return Decision::act(
+        return Decision::execute(
             "not-promoted-under-this-epoch",
             NodeAction::Fence {
                 epoch,
@@ -315,22 +315,22 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     if must_stop(view) {
         return stop_for_switchover(view);
     }
-    if let Some(end) = yields(view) {
-        return end;
+    if let Some(fence) = yield_to_manual_failover(view) {
+        return fence;
     }
     let conf = writable_conf(view);
     // Before PostgreSQL 17, `ALTER SYSTEM` can override the agent's synchronous set.
-    let in_force = primary.synchronous_standby_names == conf.synchronous_standby_names;
-    if view.conf.as_ref() != Some(&conf) || !in_force {
-        return Decision::act("configure-primary", NodeAction::Configure { conf, lineage: None });
+    let is_applied = primary.synchronous_standby_names == conf.synchronous_standby_names;
+    if view.conf.as_ref() != Some(&conf) || !is_applied {
+        return Decision::execute("configure-primary", NodeAction::Configure { conf, lineage: None });
     }
-    let walk = sync::decide(view, primary);
+    let sync_decision = sync::decide(view, primary);
     if view.memory.gate != Some(epoch) {
-        let mut decision = Decision::act("open-the-gate", NodeAction::OpenGate { epoch });
+        let mut decision = Decision::execute("open-the-gate", NodeAction::OpenGate { epoch });
         // The first write may wait for a standby that is gone, so changes of the synchronous set must continue
         // meanwhile.
-        decision.actions.extend(walk.actions);
-        decision.wake_at = walk.wake_at;
+        decision.actions.extend(sync_decision.actions);
+        decision.wake_at = sync_decision.wake_at;
         return decision;
     }
     if let Some(switchover) = view
@@ -343,19 +343,19 @@ fn keep(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
         // The synchronous set must keep following the standbys during a long checkpoint.
         return Decision {
             rule: "checkpoint-for-switchover".to_owned(),
-            ..walk
+            ..sync_decision
         }
         .then(NodeAction::Checkpoint {
             request: switchover.request.clone(),
         });
     }
-    match ailing::hand_over_for_room(view) {
-        Some(hand_over) => Decision {
+    match unhealthy::switch_over_if_disk_full(view) {
+        Some(proposal) => Decision {
             rule: "disk-full-hand-over".to_owned(),
-            ..walk
+            ..sync_decision
         }
-        .then(hand_over),
-        None => walk,
+        .then(proposal),
+        None => sync_decision,
     }
 }
 
@@ -365,42 +365,42 @@ fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     let timing = view.state.settings.timing;
     // An armed guard stops the server in time, however long this takes.
-    let patience = if view.lease.inherited {
+    let timeout = if view.lease.inherited {
         timing.lease() * 2
     } else {
         timing.renew()
     };
     match view.memory.adopting_since {
-        Some(since) if view.now.since(since) > patience => Decision::act(
+        Some(since) if view.now.since(since) > timeout => Decision::execute(
             "adoption-failed",
             NodeAction::Fence {
                 epoch,
                 why: format!(
                     "a majority of the voters did not confirm epoch {epoch} within {}",
-                    Span(patience)
+                    HumanDuration(timeout)
                 ),
             },
         ),
         Some(since) => Decision::wait(
             "adopting",
-            unguarded(view).unwrap_or_else(|| {
-                Reason::shut(
+            missing_guard_reason(view).unwrap_or_else(|| {
+                Reason::blocked(
                     "lease-valid",
                     format!("asking the voters to confirm epoch {epoch}"),
                     "Wait for a majority of the voters to respond.",
                 )
             }),
         )
-        .again(
-            since.plus(patience + Duration::from_millis(1)),
+        .recheck_at(
+            since.plus(timeout + Duration::from_millis(1)),
             "abort the adoption",
         ),
-        None => Decision::rest("adopting").again(view.now, "begin the adoption"),
+        None => Decision::idle("adopting").recheck_at(view.now, "begin the adoption"),
     }
 }
 
 /// Returns whether a node has recently reported a running standby.
-fn stands(view: &NodeView<'_>, node: NodeId) -> bool {
+fn has_running_standby(view: &NodeView<'_>, node: NodeId) -> bool {
     let report = view.peers.iter().find(|report| report.node == node);
     report
         .and_then(|report| report.pg.as_ref())

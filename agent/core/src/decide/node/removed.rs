@@ -9,7 +9,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     if !view.memory.removed && !view.state.was_removed(view.me) {
         return None;
     }
-    let reason = Reason::shut(
+    let reason = Reason::blocked(
         "node-is-a-member",
         "this node was removed from the cluster",
         "Stop its agent. To add the node again, empty its \"state_dir\" and run \"pgctl member add\".",
@@ -19,7 +19,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             Decision::wait("removed", reason)
         }
         Server::Starting | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
-            Decision::act("removed", NodeAction::Stop).because(reason)
+            Decision::execute("removed", NodeAction::Stop).with_reason(reason)
         }
     })
 }

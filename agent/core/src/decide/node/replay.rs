@@ -23,7 +23,7 @@ pub fn replay_urgency(
     pg: &PgObservation,
     holder: Option<&NodeReport>,
 ) -> Option<ReplayUrgency> {
-    let changes_primary = !state.follows_another_site() && state.restores.running.is_none();
+    let changes_primary = !state.is_standby_cluster() && state.restores.running.is_none();
     let standby = match &pg.server {
         Server::Standby(standby) => standby,
         // A restarted standby can report its position only after it has replayed its own WAL.

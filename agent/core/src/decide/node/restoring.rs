@@ -2,7 +2,7 @@
 //! promotes that one. After the grant, the lease holder's ordinary rules promote it like any standby.
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
-use crate::cluster::{ClusterState, Command, InPlaceRestore, RestoreAct, RestorePhase, RestoreReached};
+use crate::cluster::{ClusterState, Command, InPlaceRestore, RestoreCommand, RestorePhase, RestoreReached};
 use crate::pg::ControlState;
 use crate::reason::Reason;
 use crate::time::WallTime;
@@ -19,7 +19,7 @@ impl RestoredData {
         let committing = state.restores.running.as_ref().is_some_and(|running| {
             running.id == self.id && running.round == self.round && running.phase == RestorePhase::Committing
         });
-        self.ready && (committing || state.restores.ended(&self.id) == Some(true))
+        self.ready && (committing || state.restores.was_committed(&self.id) == Some(true))
     }
 }
 
@@ -29,9 +29,9 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     if let Some(restored) = &view.memory.restored
         && running.is_none_or(|running| running.id != restored.id)
     {
-        return match view.state.restores.ended(&restored.id) {
-            Some(true) => take_over(view, restored),
-            Some(false) => Some(put_back(view, restored)),
+        return match view.state.restores.was_committed(&restored.id) {
+            Some(true) => finish_committed_restore(view, restored),
+            Some(false) => Some(revert_to_old_data(view, restored)),
             // A newly started agent may not have applied the restore's log entries yet.
             None => Some(wait(
                 view,
@@ -41,7 +41,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         };
     }
     let running = running?;
-    let holds = view.state.holder == Some(view.me);
+    let is_holder = view.state.holder == Some(view.me);
     // Once the old data directory is set aside, no server of the old epoch can run here.
     let has_old_data = view.memory.restored.is_none();
     if running.phase == RestorePhase::Stopping {
@@ -51,9 +51,9 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
                 "this node is already restoring, but the agent's cluster state is out of date",
             ));
         }
-        return holds.then(|| stop_for_restore(view));
+        return is_holder.then(|| stop_for_restore(view));
     }
-    if holds && has_old_data && view.lease.fenced < view.state.epoch {
+    if is_holder && has_old_data && view.lease.fenced < view.state.epoch {
         return Some(stop_for_restore(view));
     }
     Some(if running.node == view.me {
@@ -63,19 +63,19 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     })
 }
 
-fn wait(view: &NodeView<'_>, found: &str) -> Decision<NodeAction> {
-    let at = view.state.restores.running.as_ref();
-    let found = match at {
-        Some(running) => format!("{found} ({})", running.phase.name()),
-        None => found.to_owned(),
+fn wait(view: &NodeView<'_>, detail: &str) -> Decision<NodeAction> {
+    let restore_state = view.state.restores.running.as_ref();
+    let detail = match restore_state {
+        Some(running) => format!("{detail} ({})", running.phase.name()),
+        None => detail.to_owned(),
     };
-    let next = "Check \"pgctl restore --status\", then use --commit, --step or --abort.";
-    Decision::wait("restore-under-way", Reason::shut(ID, found, next))
+    let hint = "Check \"pgctl restore --status\", then use --commit, --step or --abort.";
+    Decision::wait("restore-under-way", Reason::blocked(ID, detail, hint))
 }
 
 /// Stops the primary and issues the fence receipt, which lets the other nodes proceed immediately. `stopped` supplies
 /// the decision after that.
-pub(super) fn end_the_epoch(
+pub(super) fn stop_primary(
     view: &NodeView<'_>,
     why: &str,
     stopped: impl Fn(&str) -> Decision<NodeAction>,
@@ -83,16 +83,16 @@ pub(super) fn end_the_epoch(
     let epoch = view.state.epoch;
     match &view.pg.server {
         _ if view.lease.fenced >= epoch => stopped(why),
-        Server::Primary(_) => Decision::act("stop-the-primary", NodeAction::Shutdown { epoch }),
+        Server::Primary(_) => Decision::execute("stop-the-primary", NodeAction::Shutdown { epoch }),
         _ => {
             let why = why.to_owned();
-            Decision::act("end-the-epoch", NodeAction::Fence { epoch, why })
+            Decision::execute("end-the-epoch", NodeAction::Fence { epoch, why })
         }
     }
 }
 
 fn stop_for_restore(view: &NodeView<'_>) -> Decision<NodeAction> {
-    end_the_epoch(view, "the cluster is stopped for an in-place restore", |why| {
+    stop_primary(view, "the cluster is stopped for an in-place restore", |why| {
         wait(view, why)
     })
 }
@@ -100,7 +100,7 @@ fn stop_for_restore(view: &NodeView<'_>) -> Decision<NodeAction> {
 fn stay_down(view: &NodeView<'_>) -> Decision<NodeAction> {
     match is_up(&view.pg.server) {
         false => wait(view, "the cluster is being restored on another node"),
-        true => Decision::act("down-for-restore", NodeAction::Stop),
+        true => Decision::execute("down-for-restore", NodeAction::Stop),
     }
 }
 
@@ -116,43 +116,43 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
     let restored = view.memory.restored.as_ref().filter(|restored| restored.ready);
     let current = restored.filter(|restored| restored.round == running.round);
     match (&view.pg.server, current) {
-        (Server::Busy { .. } | Server::Unusable { .. }, _) => Decision::rest("server-not-free"),
+        (Server::Busy { .. } | Server::Unusable { .. }, _) => Decision::idle("server-not-free"),
         (Server::Starting, Some(_)) => wait(view, "the restored server is in recovery"),
         (Server::Unresponsive { .. }, Some(_)) => wait(view, "the restored server is not responding"),
-        (Server::Standby(standby), Some(restored)) => tell(view, running, restored, standby),
+        (Server::Standby(standby), Some(restored)) => report_target_reached(view, running, restored, standby),
         (Server::Starting | Server::Standby(_) | Server::Unresponsive { .. }, None) => {
-            Decision::act("stop-to-restore", NodeAction::Stop)
+            Decision::execute("stop-to-restore", NodeAction::Stop)
         }
         // The server was promoted manually, so discard its writes and restore again.
-        (Server::Primary(_), _) => begin(running, false),
+        (Server::Primary(_), _) => begin_restore(running, false),
         (Server::Down | Server::NoData, _) => match view.may_retry() {
-            Err(at) => Decision::rest("restore-failed").again(at, "try to restore again"),
+            Err(at) => Decision::idle("restore-failed").recheck_at(at, "try to restore again"),
             Ok(()) if current.is_some() && view.pg.server == Server::Down => {
-                Decision::act("start-restored", NodeAction::Start { conf: view.alone() })
+                Decision::execute("start-restored", NodeAction::Start { conf: view.without_upstream() })
             }
             Ok(()) => {
-                let before =
+                let is_previous_round =
                     restored.is_some_and(|restored| restored.round.saturating_add(1) == running.round);
-                begin(running, before && running.goes_on())
+                begin_restore(running, is_previous_round && running.continues_replay())
             }
         },
     }
 }
 
-fn begin(running: &InPlaceRestore, goes_on: bool) -> Decision<NodeAction> {
-    Decision::act(
+fn begin_restore(running: &InPlaceRestore, continues_replay: bool) -> Decision<NodeAction> {
+    Decision::execute(
         "restore-in-place",
         NodeAction::RestoreInPlace {
             id: running.id.clone(),
             round: running.round,
             target: running.target.clone(),
-            goes_on,
+            goes_on: continues_replay,
         },
     )
 }
 
 /// Reports once that the server has reached its target. The operator decides the next step.
-fn tell(
+fn report_target_reached(
     view: &NodeView<'_>,
     running: &InPlaceRestore,
     restored: &RestoredData,
@@ -176,11 +176,11 @@ fn tell(
         replay_age_ms: standby.replay_age_ms,
         at: WallTime(0),
     };
-    Decision::act(
+    Decision::execute(
         "restore-reached",
         NodeAction::Propose(Command::Restore {
             request: None,
-            act: Box::new(RestoreAct::Reached {
+            act: Box::new(RestoreCommand::Reached {
                 id: running.id.clone(),
                 round: running.round,
                 reached,
@@ -191,46 +191,46 @@ fn tell(
 }
 
 /// Handles an aborted restore: the old data directory is moved back before anything else.
-fn put_back(view: &NodeView<'_>, restored: &RestoredData) -> Decision<NodeAction> {
+fn revert_to_old_data(view: &NodeView<'_>, restored: &RestoredData) -> Decision<NodeAction> {
     match &view.pg.server {
-        Server::Busy { .. } | Server::Unusable { .. } => Decision::rest("server-not-free"),
+        Server::Busy { .. } | Server::Unusable { .. } => Decision::idle("server-not-free"),
         Server::Down | Server::NoData => match view.may_retry() {
-            Ok(()) => Decision::act(
+            Ok(()) => Decision::execute(
                 "put-old-data-back",
                 NodeAction::PutBack {
                     id: restored.id.clone(),
                 },
             ),
             Err(at) => {
-                Decision::rest("put-back-failed").again(at, "retry moving the previous data directory back")
+                Decision::idle("put-back-failed").recheck_at(at, "retry moving the previous data directory back")
             }
         },
         Server::Starting | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
-            Decision::act("stop-to-put-back", NodeAction::Stop)
+            Decision::execute("stop-to-put-back", NodeAction::Stop)
         }
     }
 }
 
 /// Handles a committed restore. Until its promotion, the server is started with its recovery target. After that, or if
 /// another node has become the lease holder, it is started like any other.
-fn take_over(view: &NodeView<'_>, restored: &RestoredData) -> Option<Decision<NodeAction>> {
+fn finish_committed_restore(view: &NodeView<'_>, restored: &RestoredData) -> Option<Decision<NodeAction>> {
     let keep = || {
         let id = restored.id.clone();
-        Some(Decision::act("keep-restored", NodeAction::KeepRestored { id }))
+        Some(Decision::execute("keep-restored", NodeAction::KeepRestored { id }))
     };
-    let line = view.state.restores.line.map(|line| line.timeline);
+    let restored_timeline = view.state.restores.line.map(|restored_timeline| restored_timeline.timeline);
     // The server was always started with its recovery target, so only a promotion can have ended recovery.
     let promoted = view.pg.control.is_some_and(|control| {
-        control.state == ControlState::InProduction || line.is_some_and(|line| control.timeline >= line)
+        control.state == ControlState::InProduction || restored_timeline.is_some_and(|restored_timeline| control.timeline >= restored_timeline)
     });
-    let holds = view.state.holder == Some(view.me);
+    let is_holder = view.state.holder == Some(view.me);
     match &view.pg.server {
-        Server::Primary(_) if holds => keep(),
+        Server::Primary(_) if is_holder => keep(),
         Server::Down if promoted => keep(),
-        Server::Down | Server::NoData if !holds => keep(),
+        Server::Down | Server::NoData if !is_holder => keep(),
         // The server was started with a recovery target, which it must not keep as a standby.
-        Server::Starting | Server::Standby(_) | Server::Unresponsive { .. } if !holds => {
-            Some(Decision::act("restart-without-target", NodeAction::Stop))
+        Server::Starting | Server::Standby(_) | Server::Unresponsive { .. } if !is_holder => {
+            Some(Decision::execute("restart-without-target", NodeAction::Stop))
         }
         _ => None,
     }

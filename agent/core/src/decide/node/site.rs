@@ -1,11 +1,11 @@
 //! Node decisions in a standby cluster. The standby leader streams from the source cluster, the other nodes stream from
 //! it, and no node is promoted.
 
-use super::stalled::{self, Mend};
+use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView, restoring};
-use crate::cluster::{Command, OtherSite, SitePhase};
+use crate::cluster::{Command, SourceSite, SitePhase};
 use crate::ids::NodeId;
-use crate::not_streaming::Answer;
+use crate::streaming_diagnosis::UpstreamAnswer;
 use crate::reason::Reason;
 use crate::time::WallTime;
 use crate::view::{Server, StandbyView, Upstream};
@@ -13,27 +13,27 @@ use std::time::Duration;
 
 const ID: &str = "no-other-site-is-followed";
 /// How long to wait for one server of the source cluster before trying the next.
-const EACH: Duration = Duration::from_secs(5);
+const SOURCE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a server must stay diverged before it is rewound. The source cluster may change its primary again
 /// meanwhile.
-const SETTLED: Duration = Duration::from_secs(10);
+const REWIND_DELAY: Duration = Duration::from_secs(10);
 /// How long a streaming problem must last before the server is restarted or reinitialized.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REMEDY_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns this node's decision in a standby cluster; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let following = view.state.following.as_ref()?;
     if following.phase == SitePhase::Stopping {
-        let stopped = |found: &str| {
-            let next = "The servers restart as standbys after a majority of the voters confirms the stop.";
-            Decision::wait("site-stopping", Reason::shut(ID, found, next))
+        let stopped = |detail: &str| {
+            let hint = "The servers restart as standbys after a majority of the voters confirms the stop.";
+            Decision::wait("site-stopping", Reason::blocked(ID, detail, hint))
         };
         let why = "the cluster is stopped to become a standby cluster";
-        let holds = view.state.holder == Some(view.me);
-        return holds.then(|| restoring::end_the_epoch(view, why, stopped));
+        let is_holder = view.state.holder == Some(view.me);
+        return is_holder.then(|| restoring::stop_primary(view, why, stopped));
     }
-    let Some(lead) = view.state.creator else {
-        let reason = Reason::shut(
+    let Some(leader) = view.state.creator else {
+        let reason = Reason::blocked(
             ID,
             format!("this cluster is a standby cluster of {}", following.site),
             "Start the agents on the data nodes, so that one can be chosen to stream from the source \
@@ -41,64 +41,64 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         );
         return Some(Decision::wait("no-leader-of-the-site", reason));
     };
-    let takes_over = following.phase == SitePhase::TakingOver;
-    let outside = outside(view, &following.site);
-    let conf = match (lead == view.me, takes_over) {
-        (true, true) => Some(view.alone()),
+    let is_promoting = following.phase == SitePhase::TakingOver;
+    let source_upstream = choose_source_server(view, &following.site);
+    let conf = match (leader == view.me, is_promoting) {
+        (true, true) => Some(view.without_upstream()),
         (true, false) => Some(Conf {
-            upstream: Some(outside.clone()),
+            upstream: Some(source_upstream.clone()),
             slot: following.site.slot.clone(),
-            ..view.alone()
+            ..view.without_upstream()
         }),
-        (false, _) => view.following(lead),
+        (false, _) => view.standby_conf(leader),
     };
     let Some(conf) = conf else {
-        let reason = Reason::shut(
+        let reason = Reason::blocked(
             "holder-address-known",
             format!(
                 "the PostgreSQL address of node \"{}\" is unknown",
-                view.state.name_of(lead)
+                view.state.name_of(leader)
             ),
             "Wait for the agent on that node to announce its \"postgres.advertise\" address.",
         );
         return Some(Decision::wait("holder-has-no-address", reason));
     };
-    Some(run(view, lead, &outside, conf))
+    Some(decide_for_server(view, leader, &source_upstream, conf))
 }
 
-fn run(view: &NodeView<'_>, lead: NodeId, outside: &Upstream, conf: Conf) -> Decision<NodeAction> {
+fn decide_for_server(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream, conf: Conf) -> Decision<NodeAction> {
     if view.can_reinitialize() {
-        return set_aside(outside, super::REINIT_REQUESTED.to_owned());
+        return set_aside(source_upstream, super::REINIT_REQUESTED.to_owned());
     }
     match &view.pg.server {
-        Server::NoData => copy(view, lead, outside),
-        Server::Down => bring_back(view, outside, conf),
-        Server::Standby(_) if view.conf.as_ref() != Some(&conf) => Decision::act(
+        Server::NoData => copy(view, leader, source_upstream),
+        Server::Down => start_or_repair(view, source_upstream, conf),
+        Server::Standby(_) if view.conf.as_ref() != Some(&conf) => Decision::execute(
             "follow-the-other-site",
             NodeAction::Configure { conf, lineage: None },
         ),
-        Server::Standby(standby) => stream(view, lead, outside, standby),
+        Server::Standby(standby) => stream(view, leader, source_upstream, standby),
         // The server was promoted manually. Its writes are detected later, by comparison with the source cluster.
-        Server::Primary(_) => Decision::act("writable-without-the-epoch", NodeAction::Stop),
+        Server::Primary(_) => Decision::execute("writable-without-the-epoch", NodeAction::Stop),
         Server::Starting => recover(view, &conf),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
-            Reason::shut(
+            Reason::blocked(
                 "server-answers",
                 why.clone(),
                 "Wait for PostgreSQL to respond. If this persists, check the server log.",
             ),
         ),
-        Server::Unusable { .. } | Server::Busy { .. } => Decision::rest("server-not-free"),
+        Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
     }
 }
 
 /// A server that is not consistent yet can change its upstream only by a restart.
 fn recover(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
-    let Some(found) = &view.pg.not_streaming else {
-        return Decision::rest("server-starting");
+    let Some(diagnosis) = &view.pg.not_streaming else {
+        return Decision::idle("server-starting");
     };
-    let reason = Reason::shut(
+    let reason = Reason::blocked(
         "server-has-replayed",
         "recovery has not reached a consistent state",
         "Wait for replay to finish. It may need WAL from the primary of the source cluster.",
@@ -107,25 +107,25 @@ fn recover(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
         .conf
         .as_ref()
         .is_some_and(|conf| conf.upstream != wanted.upstream);
-    match is_outdated && wanted.upstream.is_some() && found.answer.is_some() {
-        true => Decision::act("restart-to-stream", NodeAction::Stop).because(reason),
+    match is_outdated && wanted.upstream.is_some() && diagnosis.answer.is_some() {
+        true => Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason),
         false => Decision::wait("server-replays", reason),
     }
 }
 
 /// Chooses the server of the source cluster to connect to: the current one while it streams, and otherwise each in
 /// turn.
-fn outside(view: &NodeView<'_>, site: &OtherSite) -> Upstream {
-    let now = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
-    let now = now.and_then(|now| {
+fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
+    let current = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
+    let current = current.and_then(|current| {
         let mut servers = site.servers.iter();
-        servers.position(|(host, port)| (host, *port) == (&now.host, now.port))
+        servers.position(|(host, port)| (host, *port) == (&current.host, current.port))
     });
     let waited = view.without_stream_for();
     let count = site.servers.len().max(1);
-    let turn = waited.as_secs() / EACH.as_secs() + u64::from(view.memory.jobs_failed);
+    let turn = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
     let turn = usize::try_from(turn).unwrap_or(0) % count;
-    let at = now.filter(|_| waited < EACH).unwrap_or(turn);
+    let at = current.filter(|_| waited < SOURCE_SERVER_TIMEOUT).unwrap_or(turn);
     let (host, port) = site.servers.get(at).cloned().unwrap_or_default();
     Upstream {
         host,
@@ -136,28 +136,28 @@ fn outside(view: &NodeView<'_>, site: &OtherSite) -> Upstream {
     }
 }
 
-fn copy(view: &NodeView<'_>, lead: NodeId, outside: &Upstream) -> Decision<NodeAction> {
+fn copy(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream) -> Decision<NodeAction> {
     if let Err(at) = view.may_copy() {
-        return failed(view).again(at, "try to copy again");
+        return failed(view).recheck_at(at, "try to copy again");
     }
     let epoch = view.state.epoch;
-    if lead == view.me {
-        let from = outside.clone();
-        return Decision::act("copy-from-the-other-site", NodeAction::Copy { from, epoch });
+    if leader == view.me {
+        let from = source_upstream.clone();
+        return Decision::execute("copy-from-the-other-site", NodeAction::Copy { from, epoch });
     }
-    let leads = view.peers.iter().find(|report| report.node == lead);
-    let runs = leads
+    let leader_report = view.peers.iter().find(|report| report.node == leader);
+    let runs = leader_report
         .and_then(|report| report.pg.as_ref())
         .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
-    match view.upstream(lead).filter(|_| runs) {
-        Some(from) => Decision::act("copy-from-standby", NodeAction::Copy { from, epoch }),
+    match view.upstream(leader).filter(|_| runs) {
+        Some(from) => Decision::execute("copy-from-standby", NodeAction::Copy { from, epoch }),
         None => Decision::wait(
             "wait-for-a-source",
-            Reason::shut(
+            Reason::blocked(
                 "primary-serves",
                 format!(
                     "node \"{}\" has not copied the source cluster yet",
-                    view.state.name_of(lead)
+                    view.state.name_of(leader)
                 ),
                 "Wait for the copy to finish. Run \"pgctl explain\" to see its state.",
             ),
@@ -166,83 +166,83 @@ fn copy(view: &NodeView<'_>, lead: NodeId, outside: &Upstream) -> Decision<NodeA
 }
 
 fn failed(view: &NodeView<'_>) -> Decision<NodeAction> {
-    let decision = Decision::rest("job-failed");
+    let decision = Decision::idle("job-failed");
     match &view.pg.trouble {
-        Some(trouble) => decision.because(Reason::shut(
+        Some(error) => decision.with_reason(Reason::blocked(
             "last-attempt-came-off",
-            trouble.clone(),
+            error.clone(),
             "The agent retries shortly.",
         )),
         None => decision,
     }
 }
 
-fn set_aside(outside: &Upstream, why: String) -> Decision<NodeAction> {
-    let source = outside.clone();
-    Decision::act("set-data-aside", NodeAction::SetDataAside { why, source })
+fn set_aside(source_upstream: &Upstream, why: String) -> Decision<NodeAction> {
+    let source = source_upstream.clone();
+    Decision::execute("set-data-aside", NodeAction::SetDataAside { why, source })
 }
 
-fn bring_back(view: &NodeView<'_>, outside: &Upstream, conf: Conf) -> Decision<NodeAction> {
+fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) -> Decision<NodeAction> {
     if let Err(at) = view.may_retry() {
-        return failed(view).again(at, "try again");
+        return failed(view).recheck_at(at, "try again");
     }
     let epoch = view.state.epoch;
     if view.memory.broken || view.memory.rewind_failed == Some(epoch) {
-        let trouble = view
+        let error = view
             .pg
             .trouble
             .clone()
             .unwrap_or_else(|| "see the agent's log".to_owned());
         return set_aside(
-            outside,
-            format!("could not rewind the data directory to the source cluster: {trouble}"),
+            source_upstream,
+            format!("could not rewind the data directory to the source cluster: {error}"),
         );
     }
     if view.memory.diverged == Some(epoch) {
-        let from = outside.clone();
-        return Decision::act("rewind", NodeAction::Rewind { from, epoch });
+        let from = source_upstream.clone();
+        return Decision::execute("rewind", NodeAction::Rewind { from, epoch });
     }
-    Decision::act("start-and-follow", NodeAction::Start { conf })
+    Decision::execute("start-and-follow", NodeAction::Start { conf })
 }
 
 fn stream(
     view: &NodeView<'_>,
-    lead: NodeId,
-    outside: &Upstream,
+    leader: NodeId,
+    source_upstream: &Upstream,
     standby: &StandbyView,
 ) -> Decision<NodeAction> {
-    if let Some(mend) = view.pg.not_streaming.as_ref().and_then(stalled::limits) {
-        return Decision::act("start-with-the-primarys-settings", NodeAction::Stop).because(mend.reason());
+    if let Some(remedy) = view.pg.not_streaming.as_ref().and_then(not_streaming::insufficient_settings) {
+        return Decision::execute("start-with-the-primarys-settings", NodeAction::Stop).with_reason(remedy.reason());
     }
-    let leads = lead == view.me;
-    if let (true, None, Some(system_id)) = (leads, view.state.system_id, view.pg.system_id()) {
+    let is_leader = leader == view.me;
+    if let (true, None, Some(system_id)) = (is_leader, view.state.system_id, view.pg.system_id()) {
         let command = Command::AdoptSystem {
             node: view.me,
             system_id,
             at: WallTime(0),
         };
-        return Decision::act("tell-the-system-id", NodeAction::Propose(command));
+        return Decision::execute("tell-the-system-id", NodeAction::Propose(command));
     }
     let receives = standby
         .receiver
         .as_ref()
         .is_some_and(|receiver| receiver.streaming);
     if receives || standby.upstream.is_none() {
-        return Decision::rest("streaming");
+        return Decision::idle("streaming");
     }
     let waited = view.without_stream_for();
-    let name = match leads {
-        true => format!("{}:{}", outside.host, outside.port),
-        false => view.state.name_of(lead),
+    let name = match is_leader {
+        true => format!("{}:{}", source_upstream.host, source_upstream.port),
+        false => view.state.name_of(leader),
     };
     let answer = view
         .pg
         .not_streaming
         .as_ref()
         .and_then(|found| found.answer.as_ref());
-    if let Some(Answer::Left { at }) = answer {
+    if let Some(UpstreamAnswer::Left { at }) = answer {
         let epoch = view.state.epoch;
-        let reason = Reason::shut(
+        let reason = Reason::blocked(
             "standby-is-on-the-line",
             format!(
                 "this standby's WAL ends at {}, but upstream \"{name}\" forked off that timeline at {at}",
@@ -250,26 +250,26 @@ fn stream(
             ),
             format!(
                 "The standby is rewound if this persists for {} s.",
-                SETTLED.as_secs()
+                REWIND_DELAY.as_secs()
             ),
         );
-        let source = outside.clone();
-        return match waited > SETTLED {
-            true => Decision::act("stop-to-rewind", NodeAction::StopDiverged { epoch, source }),
+        let source = source_upstream.clone();
+        return match waited > REWIND_DELAY {
+            true => Decision::execute("stop-to-rewind", NodeAction::StopDiverged { epoch, source }),
             false => Decision::wait("not-streaming", reason),
         };
     }
-    match stalled::mend_towards(view, &name, None) {
-        Some(Mend::Restart(reason)) if waited > PATIENCE => {
-            Decision::act("restart-to-stream", NodeAction::Stop).because(reason)
+    match not_streaming::remedy_for_upstream(view, &name, None) {
+        Some(Remedy::Restart(reason)) if waited > REMEDY_DELAY => {
+            Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason)
         }
-        Some(Mend::Copy(reason)) if waited > PATIENCE => {
-            set_aside(outside, reason.found.clone()).because(reason)
+        Some(Remedy::Reinitialize(reason)) if waited > REMEDY_DELAY => {
+            set_aside(source_upstream, reason.found.clone()).with_reason(reason)
         }
-        Some(mend) => Decision::wait("not-streaming", mend.reason()),
+        Some(remedy) => Decision::wait("not-streaming", remedy.reason()),
         None => Decision::wait(
             "not-streaming",
-            Reason::shut(
+            Reason::blocked(
                 "standby-streams",
                 format!(
                     "not streaming from upstream \"{name}\" for {} s",

@@ -10,7 +10,7 @@ pub(super) fn not_ready(view: &NodeView<'_>) -> Option<Reason> {
     let missing = &view.pg.missing_slots;
     let waits = !missing.is_none() && !missing.at_start;
     waits.then(|| {
-        Reason::shut(
+        Reason::blocked(
             "logical-slots-are-kept",
             format!(
                 "this standby lacks logical replication slots of the primary ({}): promoting it would \
@@ -25,12 +25,12 @@ pub(super) fn not_ready(view: &NodeView<'_>) -> Option<Reason> {
 
 /// Restarts the standby if copies are ready. Standbys restart one at a time, and only while commits do not depend on
 /// them, unless no other standby could replace them.
-pub(super) fn take_up(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+pub(super) fn restart_to_load_slots(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let missing = &view.pg.missing_slots;
     if missing.is_none() || !missing.at_start || view.state.switchover.is_some() {
         return None;
     }
-    let reason = Reason::shut(
+    let reason = Reason::blocked(
         "logical-slots-are-kept",
         format!(
             "this standby has not yet copied logical replication slots of the primary: {}",
@@ -40,20 +40,20 @@ pub(super) fn take_up(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
          not depend on it.",
     );
     let goes_first = |other: &NodeReport| {
-        let lacks = other.pg.as_ref().is_some_and(|pg| pg.missing_slots.at_start);
-        lacks && other.node < view.me
+        let needs_restart = other.pg.as_ref().is_some_and(|pg| pg.missing_slots.at_start);
+        needs_restart && other.node < view.me
     };
-    let waits = view.peers.iter().any(|other| goes_first(other)) || !view.can_be_spared();
+    let waits = view.peers.iter().any(|other| goes_first(other)) || !view.commits_continue_without_me();
     Some(match waits {
         true => Decision::wait("streaming", reason),
-        false => Decision::act("start-with-logical-slots", NodeAction::Stop).because(reason),
+        false => Decision::execute("start-with-logical-slots", NodeAction::Stop).with_reason(reason),
     })
 }
 
 impl NodeView<'_> {
     /// Returns whether commits continue while this standby is down. Also returns `true` if the rule needs every member,
     /// because a brief wait is then unavoidable.
-    fn can_be_spared(&self) -> bool {
+    fn commits_continue_without_me(&self) -> bool {
         let Some(rule) = self
             .state
             .sync_rule()

@@ -14,7 +14,7 @@ use crate::view::{NodeReport, Server};
 /// # Errors
 /// No node could take over. The message gives the reason.
 pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
-    let standing: Vec<(&Shared<NodeReport>, Position)> = view
+    let standbys: Vec<(&Shared<NodeReport>, Position)> = view
         .peers
         .iter()
         .filter_map(|report| {
@@ -25,25 +25,25 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
                 .map(|position| (report, position))
         })
         .collect();
-    if standing.is_empty() {
+    if standbys.is_empty() {
         return Err("no other node has a running server".to_owned());
     }
     let reserve = view.state.settings.disk_reserve_bytes;
-    let willing = |node: NodeId| view.state.may_take_over(node) && !view.state.maintenance.contains(&node);
-    let fit = |report: &NodeReport| {
+    let is_eligible = |node: NodeId| view.state.is_auto_promotable(node) && !view.state.maintenance.contains(&node);
+    let is_healthy = |report: &NodeReport| {
         report
             .pg
             .as_ref()
-            .is_some_and(|pg| pg.vitals.fit_to_serve(reserve))
+            .is_some_and(|pg| pg.vitals.is_fit_for_primary(reserve))
     };
     let full = view
         .pg
         .vitals
         .wal_disk()
         .is_some_and(|disk| disk.is_full(reserve));
-    let best = standing
+    let best = standbys
         .iter()
-        .filter(|(report, _)| willing(report.node) && fit(report))
+        .filter(|(report, _)| is_eligible(report.node) && is_healthy(report))
         .filter(|(report, _)| !(full && is_filling_up(report)))
         .max_by_key(|(report, position)| (*position, std::cmp::Reverse(report.node)));
     let Some((report, position)) = best else {
@@ -51,7 +51,7 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
     };
     if view.state.settings.sync_mode == SyncMode::Async {
         let end = view.pg.position().unwrap_or(*position);
-        let behind = view.state.lacks(*position, end);
+        let behind = view.state.missing_bytes(*position, end);
         if behind.is_none_or(|behind| behind > view.state.settings.max_lag_bytes) {
             let behind =
                 behind.map_or_else(|| "an unknown amount".to_owned(), |bytes| Size(bytes).to_string());
@@ -62,7 +62,7 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
         }
         return Ok(report.node);
     }
-    let pledging: Pledged = standing
+    let pledging: Pledged = standbys
         .iter()
         .map(|(report, _)| (report.node, report.pg.as_ref().and_then(|pg| pg.data)))
         .collect();

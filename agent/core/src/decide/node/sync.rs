@@ -17,42 +17,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A standby joins the synchronous set when it lags by at most this many bytes.
-const JOIN_LAG: u64 = 16 << 20;
+const MAX_JOIN_LAG: u64 = 16 << 20;
 /// Standbys have at least this long to follow a new primary before it commits without them.
-const FOLLOW_MS: u64 = 3_000;
+const MIN_FOLLOW_WAIT_MS: u64 = 3_000;
 
 pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     let Some(current) = view.state.sync_rule() else {
-        return Decision::rest("no-rule");
+        return Decision::idle("no-rule");
     };
     let connected = connections(view, primary);
     // A silent node's WAL sender still counts below, where every sender must confirm the marker.
     let mut responding = connected.clone();
     responding.retain(|replica, _| !view.memory.presence.silent.contains(&replica.node));
-    let (wanted, wake_at) = wanted(view, primary, &responding, current);
+    let (desired, wake_at) = desired_rule(view, primary, &responding, current);
     let cannot_complete = responding
         .keys()
         .filter(|replica| current.lists(**replica))
         .count()
         < current.k as usize;
-    if wanted != *current && (!view.state.sync_unsettled() || cannot_complete) {
-        let decision = Decision::act(
+    if desired != *current && (!view.state.has_multiple_sync_rules() || cannot_complete) {
+        let decision = Decision::execute(
             "change-the-synchronous-set",
             NodeAction::Propose(Command::SyncBegin {
-                rule: wanted,
+                rule: desired,
                 after: current.clone(),
                 at: WallTime(0),
             }),
         );
         return with_wake(decision, wake_at);
     }
-    if !view.state.sync_unsettled() {
-        return with_wake(Decision::rest("primary-serves"), wake_at);
+    if !view.state.has_multiple_sync_rules() {
+        return with_wake(Decision::idle("primary-serves"), wake_at);
     }
     let Some((marked, mark)) = view.memory.sync_mark.as_ref().filter(|(rule, _)| rule == current) else {
         // After a rule with `k = 0`, commits wait only once the checkpointer has seen the change too.
         let from_zero = view.state.sync.iter().any(|rule| rule.k == 0);
-        return Decision::act(
+        return Decision::execute(
             "mark-the-wal",
             NodeAction::MarkSync {
                 rule: current.clone(),
@@ -65,20 +65,20 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         .filter(|(_, standby)| standby.flush >= *mark)
         .map(|(replica, _)| *replica)
         .collect();
-    let everyone = connected.keys().all(|replica| confirmed.contains(replica));
-    if everyone && marked.quorum().members.intersection(&confirmed).count() >= marked.k as usize {
-        return Decision::act(
+    let all_confirmed = connected.keys().all(|replica| confirmed.contains(replica));
+    if all_confirmed && marked.quorum().members.intersection(&confirmed).count() >= marked.k as usize {
+        return Decision::execute(
             "synchronous-set-changed",
             NodeAction::Propose(Command::SyncDone {
                 rule: marked.clone(),
-                walk: view.state.walk(),
+                walk: view.state.sync_change_number(),
                 at: WallTime(0),
             }),
         );
     }
     let decision = Decision::wait(
         "wait-for-the-mark",
-        Reason::shut(
+        Reason::blocked(
             "synchronous-set-settled",
             format!(
                 "{} of {} connected standbys have confirmed WAL position {mark}",
@@ -93,7 +93,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
 
 fn with_wake(decision: Decision<NodeAction>, at: Option<MonoTime>) -> Decision<NodeAction> {
     match at {
-        Some(at) => decision.again(at, "the timeout for a disconnected standby expires"),
+        Some(at) => decision.recheck_at(at, "the timeout for a disconnected standby expires"),
         None => decision,
     }
 }
@@ -108,7 +108,7 @@ fn connections<'a>(
         .flat_map(|(id, _)| {
             let standbys = primary.standbys.iter().filter(|standby| standby.streaming);
             standbys.filter_map(move |standby| {
-                let replica = view.state.follower(id, &standby.application_name)?;
+                let replica = view.state.parse_application_name(id, &standby.application_name)?;
                 Some((replica, standby))
             })
         })
@@ -116,7 +116,7 @@ fn connections<'a>(
 }
 
 /// Returns the rule that the cluster should have now, and the time at which the next absent standby times out.
-fn wanted(
+fn desired_rule(
     view: &NodeView<'_>,
     primary: &PrimaryView,
     connected: &BTreeMap<Replica, &StandbyConnection>,
@@ -138,17 +138,17 @@ fn wanted(
     if settings.sync_mode == SyncMode::Async {
         return (base, None);
     }
-    let close = |replica: &Replica, standby: &StandbyConnection| {
-        current.lists(*replica) || primary.position.lsn.bytes_since(standby.flush) <= JOIN_LAG
+    let is_caught_up = |replica: &Replica, standby: &StandbyConnection| {
+        current.lists(*replica) || primary.position.lsn.bytes_since(standby.flush) <= MAX_JOIN_LAG
     };
     let mut listed: BTreeMap<NodeId, Option<DataId>> = connected
         .iter()
-        .filter(|(replica, standby)| close(replica, standby) && !left_out(view, replica.node))
+        .filter(|(replica, standby)| is_caught_up(replica, standby) && !is_excluded(view, replica.node))
         .map(|(replica, _)| (replica.node, replica.data))
         .collect();
-    let k = view.state.standbys_wanted();
+    let k = view.state.required_standbys();
     let enough = listed.len() >= k as usize;
-    let patience = Duration::from_millis(if enough {
+    let timeout = Duration::from_millis(if enough {
         settings.sync_remove_after_ms
     } else if view
         .state
@@ -156,7 +156,7 @@ fn wanted(
         .as_ref()
         .is_none_or(|it| it.epoch != view.state.epoch)
     {
-        settings.sync_degrade_after_ms.max(FOLLOW_MS)
+        settings.sync_degrade_after_ms.max(MIN_FOLLOW_WAIT_MS)
     } else {
         settings.sync_degrade_after_ms
     });
@@ -168,14 +168,14 @@ fn wanted(
         .filter(|member| !listed.contains_key(&member.node))
         .collect();
     for Replica { node, data } in absent {
-        let leaves = left_out(view, node) || !view.state.members.contains_key(&node);
+        let leaves = is_excluded(view, node) || !view.state.members.contains_key(&node);
         let gone_since = view.memory.absent_since.get(&node).copied().unwrap_or(view.now);
-        let lost = leaves || view.now.since(gone_since) >= patience;
+        let lost = leaves || view.now.since(gone_since) >= timeout;
         if !lost || (settings.sync_mode == SyncMode::Strict && !enough) {
             listed.insert(node, data);
         }
         if !lost {
-            let at = gone_since.plus(patience);
+            let at = gone_since.plus(timeout);
             wake_at = Some(wake_at.map_or(at, |earlier| earlier.min(at)));
         }
     }
@@ -194,8 +194,8 @@ fn wanted(
 }
 
 /// Returns whether an operator has excluded a node from the synchronous set.
-fn left_out(view: &NodeView<'_>, node: NodeId) -> bool {
+fn is_excluded(view: &NodeView<'_>, node: NodeId) -> bool {
     view.state.maintenance.contains(&node)
         || view.state.fenced.contains_key(&node)
-        || !view.state.may_be_waited_for(node)
+        || !view.state.may_be_synchronous(node)
 }

@@ -7,24 +7,24 @@ use crate::reason::Reason;
 
 /// Returns this node's decision during such an upgrade; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
-    let phase = view.state.stands_still()?;
-    let wait = |found: &str| {
-        let next = "Check \"pgctl upgrade status\".";
+    let phase = view.state.stopped_by_upgrade()?;
+    let wait = |detail: &str| {
+        let hint = "Check \"pgctl upgrade status\".";
         Decision::wait(
             "upgrade-under-way",
-            Reason::shut("no-upgrade-in-the-way", found, next),
+            Reason::blocked("no-upgrade-in-the-way", detail, hint),
         )
     };
     if view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch {
         let why = "the cluster is stopped for a major upgrade";
-        return Some(restoring::end_the_epoch(view, why, wait));
+        return Some(restoring::stop_primary(view, why, wait));
     }
     if phase == UpgradePhase::Stopping {
         // The standbys keep running, to receive the remaining WAL.
         return (view.state.holder == Some(view.me)).then(|| wait("the cluster is stopped for pg_upgrade"));
     }
     Some(match restoring::is_up(&view.pg.server) {
-        true => Decision::act("down-for-the-upgrade", NodeAction::Stop),
+        true => Decision::execute("down-for-the-upgrade", NodeAction::Stop),
         false => wait("a server of another PostgreSQL version replaces this server"),
     })
 }

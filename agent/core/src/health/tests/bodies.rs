@@ -1,13 +1,13 @@
 //! Tests of the response bodies.
 
-use super::rig::*;
-use crate::cluster::{Drilled, DutyKind, DutyOutcome, DutyRecord};
+use super::fixture::*;
+use crate::cluster::{DrilledBackup, JobKind, JobOutcome, JobRecord};
 use crate::health::*;
 use crate::time::WallTime;
 
 #[test]
-fn what_is_not_understood_is_refused_and_named() {
-    let (status, body) = ask("/primry", &serving(), NOW);
+fn rejects_unknown_paths_and_parameters() {
+    let (status, body) = http_get("/primry", &primary_snapshot(), NOW);
     assert_eq!(status, 404);
     assert!(
         body["paths"]
@@ -19,7 +19,7 @@ fn what_is_not_understood_is_refused_and_named() {
         ("/replica?lga=1", "lga"),
         ("/x/../primary?", ""),
     ] {
-        let (status, body) = ask(request, &following(), NOW);
+        let (status, body) = http_get(request, &standby_snapshot(), NOW);
         assert_eq!(status, if parameter.is_empty() { 404 } else { 400 });
         assert_eq!(body["parameter"].as_str().unwrap_or_default(), parameter);
     }
@@ -28,13 +28,13 @@ fn what_is_not_understood_is_refused_and_named() {
 #[test]
 fn every_listed_path_is_known() {
     for path in Endpoint::PATHS {
-        assert!(Endpoint::of_path(path).is_some(), "{path}");
+        assert!(Endpoint::from_path(path).is_some(), "{path}");
     }
 }
 
 #[test]
-fn the_body_has_the_fields_that_monitors_read() {
-    let (_, body) = ask("/patroni", &serving(), NOW);
+fn node_body_has_patroni_fields() {
+    let (_, body) = http_get("/patroni", &primary_snapshot(), NOW);
     assert_eq!(body["state"], "running");
     assert_eq!(body["role"], "primary");
     assert_eq!(body["server_version"], 150_018);
@@ -43,15 +43,15 @@ fn the_body_has_the_fields_that_monitors_read() {
     assert_eq!(body["replication"][0]["sync_state"], "quorum");
     assert_eq!(body["patroni"]["scope"], "demo");
     assert_eq!(body["pgctl"]["lease_left_ms"], 2000);
-    let (_, body) = ask("/patroni", &following(), NOW);
+    let (_, body) = http_get("/patroni", &standby_snapshot(), NOW);
     assert_eq!(body["role"], "replica");
     assert_eq!(body["xlog"]["replayed_location"], 0x1F00);
     assert_eq!(body["replication_state"], "streaming");
 }
 
 #[test]
-fn the_cluster_lists_every_member_also_those_that_are_silent() {
-    let (status, body) = ask("/cluster", &following(), NOW);
+fn cluster_body_includes_silent_members() {
+    let (status, body) = http_get("/cluster", &standby_snapshot(), NOW);
     assert_eq!(status, 200);
     let row = |index: usize| &body["members"][index];
     assert_eq!(
@@ -72,7 +72,7 @@ fn the_cluster_lists_every_member_also_those_that_are_silent() {
 #[test]
 fn metrics_are_well_formed_and_follow_the_lease() {
     let metric = |now| {
-        let page = respond("/metrics", "", &serving(), now);
+        let page = respond("/metrics", "", &primary_snapshot(), now);
         assert_eq!(page.status, 200);
         for line in page.body.lines().filter(|line| !line.starts_with('#')) {
             let (name, value) = line.rsplit_once(' ').expect("a name and a value");
@@ -94,31 +94,31 @@ fn metrics_are_well_formed_and_follow_the_lease() {
 }
 
 #[test]
-fn metrics_tell_how_recent_the_last_drills_data_were() {
-    let drilled = |which: &str, reached| Drilled {
+fn metrics_report_last_drill_recovery_time() {
+    let drilled = |which: &str, reached| DrilledBackup {
         repository: "far".to_owned(),
         which: which.to_owned(),
         backup: "b".to_owned(),
         reached,
     };
-    let record = DutyRecord {
-        kind: DutyKind::Drill,
+    let record = JobRecord {
+        kind: JobKind::Drill,
         id: "drill-1".to_owned(),
         node: "n2".to_owned(),
         due: None,
         attempt: 1,
         began: WallTime(5_000),
         ended: WallTime(9_000),
-        outcome: DutyOutcome::Done,
+        outcome: JobOutcome::Done,
         text: String::new(),
         drilled: vec![drilled("newest", Some(WallTime(4_000))), drilled("older", None)],
         resumed: None,
     };
     let mut state = state();
-    state.duties.last_done.insert(DutyKind::Drill, record);
+    state.duties.last_done.insert(JobKind::Drill, record);
     let snapshot = HealthSnapshot {
         state: Arc::new(state),
-        ..serving()
+        ..primary_snapshot()
     };
     let page = respond("/metrics", "", &snapshot, NOW).body;
     let lines = page
@@ -141,7 +141,7 @@ fn labels_are_escaped() {
         "",
         &HealthSnapshot {
             state: Arc::new(odd),
-            ..serving()
+            ..primary_snapshot()
         },
         NOW,
     )
@@ -150,7 +150,7 @@ fn labels_are_escaped() {
 }
 
 #[test]
-fn alerts_and_dashboard_ask_for_what_is_exported() {
+fn alerts_and_dashboard_use_only_exported_metrics() {
     let exported = include_str!("../metrics.rs");
     let shipped = [
         include_str!("../../../../../deploy/prometheus/alerts.yml"),
@@ -170,13 +170,13 @@ fn alerts_and_dashboard_ask_for_what_is_exported() {
 }
 
 #[test]
-fn patronis_names_are_there_for_whoever_asks() {
+fn exports_patroni_metrics_on_request() {
     let page = |snapshot: &HealthSnapshot| respond("/metrics", "compat=patroni", snapshot, NOW).body;
     let series = |page: &str, name: &str| {
         let line = page.lines().find(|line| line.starts_with(&format!("{name}{{")));
         line.and_then(|line| line.rsplit(' ').next()).map(str::to_owned)
     };
-    let (primary, standby) = (page(&serving()), page(&following()));
+    let (primary, standby) = (page(&primary_snapshot()), page(&standby_snapshot()));
     for (name, on_primary, on_standby) in [
         ("patroni_primary", "1", "0"),
         ("patroni_replica", "0", "1"),
@@ -190,12 +190,12 @@ fn patronis_names_are_there_for_whoever_asks() {
         let expected = [Some(on_primary.to_owned()), Some(on_standby.to_owned())];
         assert_eq!(found, expected, "{name}");
     }
-    assert_eq!(respond("/metrics", "compat=x", &serving(), NOW).status, 400);
+    assert_eq!(respond("/metrics", "compat=x", &primary_snapshot(), NOW).status, 400);
 }
 
 #[test]
-fn the_page_for_people_needs_nothing_from_outside() {
-    let answer = respond("/ui", "", &serving(), NOW);
+fn status_page_has_no_external_resources() {
+    let answer = respond("/ui", "", &primary_snapshot(), NOW);
     assert_eq!(
         (answer.status, answer.content_type),
         (200, "text/html; charset=utf-8")

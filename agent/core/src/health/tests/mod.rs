@@ -2,7 +2,7 @@
 
 mod bodies;
 mod interruptions;
-mod rig;
+mod fixture;
 mod safety;
 
 use crate::cluster::Pause;
@@ -10,10 +10,10 @@ use crate::health::*;
 use crate::pg::Lsn;
 use crate::time::WallTime;
 use crate::view::{PrimaryView, Receiver, Server, StandbyView};
-use rig::*;
+use fixture::*;
 
 #[test]
-fn a_serving_primary_answers_by_its_role() {
+fn status_codes_of_primary() {
     for path in [
         "/",
         "/primary",
@@ -24,7 +24,7 @@ fn a_serving_primary_answers_by_its_role() {
         "/read-only",
         "/read-only-sync",
     ] {
-        status(path, &serving(), 200);
+        assert_status(path, &primary_snapshot(), 200);
     }
     for path in [
         "/read-only-quorum",
@@ -33,15 +33,15 @@ fn a_serving_primary_answers_by_its_role() {
         "/readiness",
         "/patroni",
     ] {
-        status(path, &serving(), 200);
+        assert_status(path, &primary_snapshot(), 200);
     }
     for path in ["/replica", "/sync", "/async", "/quorum", "/standby-leader"] {
-        status(path, &serving(), 503);
+        assert_status(path, &primary_snapshot(), 503);
     }
 }
 
 #[test]
-fn a_standby_of_the_synchronous_set_answers_by_its_role() {
+fn status_codes_of_synchronous_standby() {
     for path in [
         "/replica",
         "/sync",
@@ -52,7 +52,7 @@ fn a_standby_of_the_synchronous_set_answers_by_its_role() {
         "/health",
         "/readiness",
     ] {
-        status(path, &following(), 200);
+        assert_status(path, &standby_snapshot(), 200);
     }
     for path in [
         "/",
@@ -62,12 +62,12 @@ fn a_standby_of_the_synchronous_set_answers_by_its_role() {
         "/async",
         "/asynchronous",
     ] {
-        status(path, &following(), 503);
+        assert_status(path, &standby_snapshot(), 503);
     }
 }
 
 #[test]
-fn a_standby_outside_of_the_set_is_asynchronous() {
+fn status_codes_of_asynchronous_standby() {
     let outside = snapshot(N3, Server::Standby(standby_view()));
     for (path, expected) in [
         ("/async", 200),
@@ -75,20 +75,20 @@ fn a_standby_outside_of_the_set_is_asynchronous() {
         ("/sync", 503),
         ("/read-only-sync", 503),
     ] {
-        status(path, &outside, expected);
+        assert_status(path, &outside, expected);
     }
 }
 
 #[test]
-fn primary_closes_a_tenth_of_the_lease_before_its_end_and_stays_closed() {
+fn primary_fails_from_last_tenth_of_lease() {
     let lease = Duration::from_secs(2);
-    assert_eq!(ask("/primary", &serving(), later(lease * 8 / 10)).0, 200);
-    primary_refused(&serving(), later(lease * 9 / 10), "lease-is-held");
-    primary_refused(&serving(), later(lease * 100), "lease-is-held");
+    assert_eq!(http_get("/primary", &primary_snapshot(), later(lease * 8 / 10)).0, 200);
+    assert_primary_fails(&primary_snapshot(), later(lease * 9 / 10), "lease-is-held");
+    assert_primary_fails(&primary_snapshot(), later(lease * 100), "lease-is-held");
 }
 
 #[test]
-fn primary_closes_as_soon_as_one_of_the_two_clocks_says_so() {
+fn primary_fails_when_either_clock_expires() {
     for reading in [
         ClockReading {
             boot_ns: NOW.reading.boot_ns + 2_000_000_000,
@@ -99,14 +99,14 @@ fn primary_closes_as_soon_as_one_of_the_two_clocks_says_so() {
             ..NOW.reading
         },
     ] {
-        primary_refused(&serving(), Instants { reading, ..NOW }, "lease-is-held");
+        assert_primary_fails(&primary_snapshot(), RequestTime { reading, ..NOW }, "lease-is-held");
     }
 }
 
 #[test]
-fn primary_is_refused_for_each_condition_by_its_name() {
-    let good = serving();
-    primary_refused(
+fn primary_reports_each_failed_check() {
+    let good = primary_snapshot();
+    assert_primary_fails(
         &HealthSnapshot {
             lease: None,
             ..good.clone()
@@ -114,7 +114,7 @@ fn primary_is_refused_for_each_condition_by_its_name() {
         NOW,
         "lease-is-held",
     );
-    primary_refused(
+    assert_primary_fails(
         &HealthSnapshot {
             gate_open: false,
             ..good.clone()
@@ -122,7 +122,7 @@ fn primary_is_refused_for_each_condition_by_its_name() {
         NOW,
         "client-gate-is-open",
     );
-    primary_refused(
+    assert_primary_fails(
         &HealthSnapshot {
             fencing: true,
             ..good.clone()
@@ -130,7 +130,7 @@ fn primary_is_refused_for_each_condition_by_its_name() {
         NOW,
         "not-fencing",
     );
-    primary_refused(
+    assert_primary_fails(
         &HealthSnapshot {
             probe: None,
             ..good.clone()
@@ -149,19 +149,19 @@ fn primary_is_refused_for_each_condition_by_its_name() {
         }),
         ..good.clone()
     };
-    primary_refused(&with(read_only), NOW, "server-takes-writes");
-    primary_refused(&with(Server::Standby(standby_view())), NOW, "server-is-primary");
-    primary_refused(&with(Server::Down), NOW, "server-is-primary");
+    assert_primary_fails(&with(read_only), NOW, "server-takes-writes");
+    assert_primary_fails(&with(Server::Standby(standby_view())), NOW, "server-is-primary");
+    assert_primary_fails(&with(Server::Down), NOW, "server-is-primary");
 }
 
 #[test]
-fn a_lease_of_an_older_epoch_or_of_another_holder_counts_for_nothing() {
-    let good = serving();
+fn ignores_lease_of_other_epoch_or_holder() {
+    let good = primary_snapshot();
     let newer = ClusterState {
         epoch: Epoch(6),
         ..state()
     };
-    primary_refused(
+    assert_primary_fails(
         &HealthSnapshot {
             state: Arc::new(newer),
             ..good.clone()
@@ -173,7 +173,7 @@ fn a_lease_of_an_older_epoch_or_of_another_holder_counts_for_nothing() {
         holder: Some(N2),
         ..state()
     };
-    primary_refused(
+    assert_primary_fails(
         &HealthSnapshot {
             state: Arc::new(other),
             ..good
@@ -184,7 +184,7 @@ fn a_lease_of_an_older_epoch_or_of_another_holder_counts_for_nothing() {
 }
 
 #[test]
-fn answers_decay_when_the_server_is_no_longer_looked_at() {
+fn checks_fail_when_probe_is_stale() {
     let soon = later(Duration::from_secs(3));
     let late = later(Duration::from_millis(3_001));
     // The lease is still being renewed; only the driver and the server are hung.
@@ -193,10 +193,10 @@ fn answers_decay_when_the_server_is_no_longer_looked_at() {
             epoch: Epoch(5),
             deadline: late.reading.plus(Duration::from_secs(2)),
         }),
-        ..serving()
+        ..primary_snapshot()
     };
-    assert_eq!(ask("/primary", &renewed, soon).0, 200);
-    primary_refused(&renewed, late, "probe-is-fresh");
+    assert_eq!(http_get("/primary", &renewed, soon).0, 200);
+    assert_primary_fails(&renewed, late, "probe-is-fresh");
     for path in [
         "/replica",
         "/sync",
@@ -205,13 +205,13 @@ fn answers_decay_when_the_server_is_no_longer_looked_at() {
         "/liveness",
         "/readiness",
     ] {
-        assert_eq!(ask(path, &following(), soon).0, 200, "{path}");
-        assert_eq!(ask(path, &following(), late).0, 503, "{path}");
+        assert_eq!(http_get(path, &standby_snapshot(), soon).0, 200, "{path}");
+        assert_eq!(http_get(path, &standby_snapshot(), late).0, 503, "{path}");
     }
 }
 
 #[test]
-fn liveness_is_not_taken_away_from_who_paused() {
+fn liveness_passes_while_paused() {
     let paused = ClusterState {
         pause: Some(Pause {
             reason: "work on the racks".to_owned(),
@@ -222,16 +222,16 @@ fn liveness_is_not_taken_away_from_who_paused() {
     };
     let snapshot = HealthSnapshot {
         state: Arc::new(paused),
-        ..following()
+        ..standby_snapshot()
     };
     assert_eq!(
-        ask("/liveness", &snapshot, later(Duration::from_secs(3600))).0,
+        http_get("/liveness", &snapshot, later(Duration::from_secs(3600))).0,
         200
     );
 }
 
 #[test]
-fn a_standby_that_lags_is_refused_by_the_bound_that_is_asked_for() {
+fn rejects_standby_beyond_requested_lag() {
     for (request, expected) in [
         ("/replica?lag=256", 200),
         ("/replica?lag=255", 503),
@@ -241,66 +241,66 @@ fn a_standby_that_lags_is_refused_by_the_bound_that_is_asked_for() {
         ("/readiness?lag=255", 503),
         ("/readiness?lag=255&mode=write", 200),
     ] {
-        status(request, &following(), expected);
+        assert_status(request, &standby_snapshot(), expected);
     }
-    status("/read-only?lag=0", &serving(), 200);
+    assert_status("/read-only?lag=0", &primary_snapshot(), 200);
 }
 
 #[test]
-fn the_lag_counts_from_the_furthest_end_that_was_heard_of() {
+fn lag_is_measured_from_highest_known_lsn() {
     let mut behind = standby_view();
     behind.receiver = Some(Receiver {
         streaming: true,
         latest_end: Lsn(0x9000),
     });
-    status("/replica?lag=1000", &snapshot(N2, Server::Standby(behind)), 503);
+    assert_status("/replica?lag=1000", &snapshot(N2, Server::Standby(behind)), 503);
 }
 
 #[test]
-fn an_unknown_lag_is_within_no_bound() {
-    let deaf = StandbyView {
+fn unknown_lag_exceeds_every_limit() {
+    let disconnected = StandbyView {
         receiver: None,
         ..standby_view()
     };
     let snapshot = HealthSnapshot {
         view: Arc::new(ClusterView::default()),
-        ..snapshot(N2, Server::Standby(deaf))
+        ..snapshot(N2, Server::Standby(disconnected))
     };
-    status("/replica?lag=1TB", &snapshot, 503);
-    status("/replica", &snapshot, 200);
-    status("/replica?replication_state=streaming", &snapshot, 503);
-    status("/sync", &snapshot, 503);
-    status("/readiness", &snapshot, 503);
+    assert_status("/replica?lag=1TB", &snapshot, 503);
+    assert_status("/replica", &snapshot, 200);
+    assert_status("/replica?replication_state=streaming", &snapshot, 503);
+    assert_status("/sync", &snapshot, 503);
+    assert_status("/readiness", &snapshot, 503);
 }
 
 #[test]
-fn tags_choose_among_the_nodes() {
-    status("/replica?tag_zone=a", &following(), 200);
-    status("/replica?tag_zone=b", &following(), 503);
-    status("/primary?tag_zone=a", &serving(), 200);
-    status("/primary?tag_rack=1", &serving(), 200);
-    let mut kept_out = state();
-    kept_out
+fn tags_filter_standbys() {
+    assert_status("/replica?tag_zone=a", &standby_snapshot(), 200);
+    assert_status("/replica?tag_zone=b", &standby_snapshot(), 503);
+    assert_status("/primary?tag_zone=a", &primary_snapshot(), 200);
+    assert_status("/primary?tag_rack=1", &primary_snapshot(), 200);
+    let mut excluded = state();
+    excluded
         .members
         .get_mut(&N2)
         .expect("a member")
         .tags
         .insert("noloadbalance".to_owned(), "true".to_owned());
     let snapshot = HealthSnapshot {
-        state: Arc::new(kept_out),
-        ..following()
+        state: Arc::new(excluded),
+        ..standby_snapshot()
     };
-    status("/replica", &snapshot, 503);
-    status("/health", &snapshot, 200);
+    assert_status("/replica", &snapshot, 503);
+    assert_status("/health", &snapshot, 200);
 }
 
 #[test]
-fn a_witness_is_alive_and_nothing_else() {
+fn witness_passes_only_liveness_and_readiness() {
     let witness = HealthSnapshot {
         node: W4,
         probe: None,
         name: "w4".to_owned(),
-        ..following()
+        ..standby_snapshot()
     };
     for (path, expected) in [
         ("/primary", 503),
@@ -309,17 +309,17 @@ fn a_witness_is_alive_and_nothing_else() {
         ("/liveness", 200),
         ("/readiness", 200),
     ] {
-        status(path, &witness, expected);
+        assert_status(path, &witness, expected);
     }
-    assert_eq!(ask("/patroni", &witness, NOW).1["role"], "witness");
+    assert_eq!(http_get("/patroni", &witness, NOW).1["role"], "witness");
 }
 
 #[test]
-fn the_percentile_of_log_writes_is_one_of_them() {
+fn log_write_percentile_uses_nearest_rank() {
     let ms = Duration::from_millis;
-    assert_eq!(LogWrites::of([]), None);
-    let few = LogWrites::of([ms(9), ms(4)]).expect("two writes");
+    assert_eq!(LogWriteLatency::from_samples([]), None);
+    let few = LogWriteLatency::from_samples([ms(9), ms(4)]).expect("two writes");
     assert_eq!((few.last, few.p99), (ms(4), ms(9)));
-    let many = LogWrites::of((1..=200).map(ms)).expect("writes");
+    let many = LogWriteLatency::from_samples((1..=200).map(ms)).expect("writes");
     assert_eq!((many.last, many.p99), (ms(200), ms(198)));
 }

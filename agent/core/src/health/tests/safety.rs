@@ -1,6 +1,6 @@
 //! Tests of the prediction of which failures a cluster survives.
 
-use super::rig::*;
+use super::fixture::*;
 use crate::cluster::{ClusterState, Pause, SyncMode};
 use crate::health::{Safety, assess};
 use crate::ids::NodeId;
@@ -41,7 +41,7 @@ fn a_healthy_cluster_survives_any_one_node() {
 }
 
 #[test]
-fn a_silent_node_leaves_no_majority_to_spare() {
+fn no_further_loss_is_survivable_with_a_silent_node() {
     let safety = assessed(&[N1, N2], |_| {});
     assert_eq!(
         fatal(&safety),
@@ -57,7 +57,7 @@ fn a_silent_primary_is_never_reported_as_safe() {
 }
 
 #[test]
-fn the_primary_is_fatal_if_no_failover_can_follow() {
+fn losing_primary_is_fatal_if_failover_is_blocked() {
     let paused = assessed(&[N1, N2, N3], |state| {
         state.pause = Some(Pause {
             reason: "secret".to_owned(),
@@ -74,9 +74,9 @@ fn the_primary_is_fatal_if_no_failover_can_follow() {
             .for_each(|member| member.nofailover = true);
     });
     assert_eq!(fatal(&ineligible), [("n1", "no standby can be promoted")]);
-    let alone = assessed(&[N1, N2, N3], |state| state.sync[0].k = 0);
+    let degraded = assessed(&[N1, N2, N3], |state| state.sync[0].k = 0);
     assert_eq!(
-        fatal(&alone),
+        fatal(&degraded),
         [("n1", "no remaining standby is known to have every commit")]
     );
 }
@@ -92,7 +92,7 @@ fn strict_mode_needs_its_standbys_after_the_failure() {
 }
 
 #[test]
-fn the_site_with_the_majority_is_fatal_without_a_warning() {
+fn losing_majority_site_is_fatal_without_warning() {
     let safety = assessed(&[N1, N2, N3], |state| {
         for (node, member) in &mut state.members {
             member

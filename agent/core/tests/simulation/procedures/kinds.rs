@@ -4,9 +4,9 @@ use crate::clock::MS;
 use crate::raft::{id, index};
 use crate::world::World;
 use agent_core::cluster::{
-    Cause, ClusterState, Command, DutyChange, DutyKind, OtherSite, PlannedSwitchover, RestartAct, RestoreAct,
-    RestorePhase, RestorePoint, RestoreTarget, Rollout, RolloutAct, RolloutPhase, SiteAct, SitePhase,
-    Transfer, UpgradeAct, UpgradeOrder, UpgradePhase,
+    Cause, ClusterState, Command, JobCommand, JobKind, SourceSite, PlannedSwitchover, RestartCommand, RestoreCommand,
+    RestorePhase, RestorePoint, RestoreTarget, Rollout, RolloutCommand, RolloutPhase, SiteCommand, SitePhase,
+    TransferMode, UpgradeCommand, UpgradeRequest, UpgradePhase,
 };
 use agent_core::time::WallTime;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ pub struct Kind {
     /// Starts the procedure. The operator submits the returned command until it is in the log.
     pub start: fn(&mut World) -> Option<Command>,
     /// The operator's next command, if the procedure is in a phase that waits for one.
-    pub attend: fn(&mut World, &ClusterState) -> Option<Command>,
+    pub next_command: fn(&mut World, &ClusterState) -> Option<Command>,
     /// Whether a run without faults had the intended result. The state is that from before the start.
     pub succeeded: fn(&World, &ClusterState) -> bool,
 }
@@ -26,18 +26,18 @@ pub static KINDS: &[Kind] = &[
         name: "switchover",
         start: |world| {
             Some(Command::StartSwitchover {
-                request: world.request(),
+                request: world.next_request_id(),
                 to: id(standby(world)),
                 at: world.wall(),
             })
         },
-        attend: unattended,
+        next_command: no_next_command,
         succeeded: |world, before| moved_by(world, before, Cause::Switchover),
     },
     Kind {
         name: "scheduled switchover",
         start: |world| {
-            let request = world.request();
+            let request = world.next_request_id();
             let planned = PlannedSwitchover {
                 request: request.clone(),
                 to: Some(id(standby(world))),
@@ -50,52 +50,52 @@ pub static KINDS: &[Kind] = &[
                 at: world.wall(),
             })
         },
-        attend: unattended,
+        next_command: no_next_command,
         succeeded: |world, before| moved_by(world, before, Cause::Switchover),
     },
     Kind {
         name: "manual failover",
         start: |world| {
             Some(Command::OrderFailover {
-                request: world.request(),
+                request: world.next_request_id(),
                 to: id(standby(world)),
                 accept_data_loss: false,
                 at: world.wall(),
             })
         },
-        attend: unattended,
+        next_command: no_next_command,
         succeeded: |world, before| moved_by(world, before, Cause::ManualFailover),
     },
     Kind {
         name: "rolling restart",
         start: |world| restart(world, None, false),
-        attend: unattended,
+        next_command: no_next_command,
         succeeded: |world, before| restarted(world) && moved_by(world, before, Cause::Switchover),
     },
     Kind {
         name: "scheduled restart in place",
         start: |world| restart(world, Some(soon(world)), true),
-        attend: unattended,
+        next_command: no_next_command,
         succeeded: |world, before| restarted(world) && world.raft.newest().holder == before.holder,
     },
     Kind {
         name: "committed restore",
         start: begin_restore,
-        attend: |world, state| {
+        next_command: |world, state| {
             let round = inspected_round(state)?;
-            restore(world, RestoreAct::Commit { round })
+            restore(world, RestoreCommand::Commit { round })
         },
         succeeded: |world, before| moved_by(world, before, Cause::Restore),
     },
     Kind {
         name: "aborted restore",
         start: begin_restore,
-        attend: |world, state| match inspected_round(state)? {
+        next_command: |world, state| match inspected_round(state)? {
             1 => {
                 let target = first_backup();
-                restore(world, RestoreAct::Step { target })
+                restore(world, RestoreCommand::Step { target })
             }
-            _ => restore(world, RestoreAct::Abort { why: String::new() }),
+            _ => restore(world, RestoreCommand::Abort { why: String::new() }),
         },
         succeeded: |world, _| {
             world
@@ -110,16 +110,16 @@ pub static KINDS: &[Kind] = &[
     Kind {
         name: "rollout",
         start: |world| Some(world.new_rollout()),
-        attend: unattended,
+        next_command: no_next_command,
         succeeded: |world, _| rollout_in(world.raft.newest(), RolloutPhase::Done).is_some(),
     },
     Kind {
         name: "undone rollout",
         start: |world| Some(world.new_rollout()),
-        attend: |world, state| {
-            let begun = rollout_in(state, RolloutPhase::Running).filter(|it| it.next() > 0);
+        next_command: |world, state| {
+            let begun = rollout_in(state, RolloutPhase::Running).filter(|it| it.next_index() > 0);
             let id = begun.or(rollout_in(state, RolloutPhase::Paused))?.id.clone();
-            rollout(world, RolloutAct::Abort { id, undo: true })
+            rollout(world, RolloutCommand::Abort { id, undo: true })
         },
         succeeded: |world, before| {
             let primary = index(before.holder.expect("the cluster has a primary"));
@@ -130,68 +130,68 @@ pub static KINDS: &[Kind] = &[
     Kind {
         name: "logical upgrade and rollback",
         start: |world| begin_upgrade(world, None),
-        attend: cut_over_and_roll_back,
-        succeeded: |world, _| world.tally.times("an upgrade moved clients") == 2,
+        next_command: cut_over_and_roll_back,
+        succeeded: |world, _| world.coverage.times("an upgrade moved clients") == 2,
     },
     Kind {
         name: "pg_upgrade and rollback",
-        start: |world| begin_upgrade(world, Some(Transfer::Copy)),
-        attend: cut_over_and_roll_back,
-        succeeded: |world, _| world.tally.times("an upgrade moved clients") == 1,
+        start: |world| begin_upgrade(world, Some(TransferMode::Copy)),
+        next_command: cut_over_and_roll_back,
+        succeeded: |world, _| world.coverage.times("an upgrade moved clients") == 1,
     },
     Kind {
         name: "site follow and promote",
         start: |world| {
-            let other = OtherSite {
+            let other = SourceSite {
                 servers: vec![("source".to_owned(), 5432)],
                 user: "site".to_owned(),
                 password: "site".into(),
                 tls: BTreeMap::new(),
                 slot: None,
             };
-            site(world, SiteAct::Follow { site: other })
+            site(world, SiteCommand::Follow { site: other })
         },
-        attend: |world, state| {
+        next_command: |world, state| {
             let following = state.following.as_ref()?.phase == SitePhase::Following;
-            (following && world.may_promote_site()).then(|| site(world, SiteAct::TakeOver))?
+            (following && world.may_promote_site()).then(|| site(world, SiteCommand::TakeOver))?
         },
         succeeded: |world, before| world.raft.newest().granted_before == before.epoch,
     },
     Kind {
         name: "password rotation",
-        start: |world| Some(world.rotation()),
-        attend: unattended,
-        succeeded: |world, _| world.tally.times("a primary changed the replication password") == 1,
+        start: |world| Some(world.rotation_command()),
+        next_command: no_next_command,
+        succeeded: |world, _| world.coverage.times("a primary changed the replication password") == 1,
     },
     Kind {
         name: "scheduled job",
         start: |world| {
-            Some(Command::Duty(Box::new(DutyChange::Order {
-                kind: DutyKind::Backup,
+            Some(Command::Duty(Box::new(JobCommand::Order {
+                kind: JobKind::Backup,
                 why: String::new(),
                 at: world.wall(),
             })))
         },
-        attend: unattended,
+        next_command: no_next_command,
         succeeded: |world, _| {
-            let done = world.raft.newest().duties.last_done.get(&DutyKind::Backup);
+            let done = world.raft.newest().duties.last_done.get(&JobKind::Backup);
             done.is_some_and(|record| world.job_result_exists(&record.id))
         },
     },
     Kind {
         name: "reinit",
         start: |world| Some(world.reinit_request(standby(world))),
-        attend: unattended,
+        next_command: no_next_command,
         succeeded: |world, before| {
             let node = standby(world);
-            !world.lost.is_empty()
-                && world.lost.iter().all(|(of, _)| *of == node)
+            !world.lost_data.is_empty()
+                && world.lost_data.iter().all(|(of, _)| *of == node)
                 && world.raft.newest().epoch == before.epoch
         },
     },
 ];
 
-fn unattended(_: &mut World, _: &ClusterState) -> Option<Command> {
+fn no_next_command(_: &mut World, _: &ClusterState) -> Option<Command> {
     None
 }
 
@@ -199,7 +199,7 @@ fn unattended(_: &mut World, _: &ClusterState) -> Option<Command> {
 fn standby(world: &World) -> usize {
     let state = world.raft.newest();
     let nodes = state.data_members().map(|(node, _)| node);
-    let mut standbys = nodes.filter(|node| state.holder != Some(*node) && state.may_take_over(*node));
+    let mut standbys = nodes.filter(|node| state.holder != Some(*node) && state.is_auto_promotable(*node));
     index(standbys.next().expect("every layout has an eligible standby"))
 }
 
@@ -219,8 +219,8 @@ fn moved_by(world: &World, before: &ClusterState, cause: Cause) -> bool {
 fn restart(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<Command> {
     let nodes = (0..world.plan.data_nodes()).map(id).collect();
     Some(Command::Restart {
-        request: Some(world.request()),
-        act: RestartAct::Order { nodes, due, in_place },
+        request: Some(world.next_request_id()),
+        act: RestartCommand::Order { nodes, due, in_place },
         at: world.wall(),
     })
 }
@@ -228,7 +228,7 @@ fn restart(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<C
 fn restarted(world: &World) -> bool {
     let outcome = world.raft.newest().last_restart.as_ref();
     outcome.is_some_and(|outcome| outcome.succeeded)
-        && world.tally.times("a server was restarted in its turn") >= world.plan.data_nodes() as u64
+        && world.coverage.times("a server was restarted in its turn") >= world.plan.data_nodes() as u64
 }
 
 fn first_backup() -> RestoreTarget {
@@ -242,7 +242,7 @@ fn first_backup() -> RestoreTarget {
 
 fn begin_restore(world: &mut World) -> Option<Command> {
     let (node, target) = (id(standby(world)), first_backup());
-    restore(world, RestoreAct::Begin { node, target })
+    restore(world, RestoreCommand::Begin { node, target })
 }
 
 fn inspected_round(state: &ClusterState) -> Option<u32> {
@@ -250,10 +250,10 @@ fn inspected_round(state: &ClusterState) -> Option<u32> {
     (running.phase == RestorePhase::Inspecting).then_some(running.round)
 }
 
-fn restore(world: &mut World, act: RestoreAct) -> Option<Command> {
+fn restore(world: &mut World, command: RestoreCommand) -> Option<Command> {
     Some(Command::Restore {
-        request: Some(world.request()),
-        act: Box::new(act),
+        request: Some(world.next_request_id()),
+        act: Box::new(command),
         at: world.wall(),
     })
 }
@@ -266,16 +266,16 @@ fn rollout_in(state: &ClusterState, phase: RolloutPhase) -> Option<&Rollout> {
         .filter(|rollout| rollout.phase == phase)
 }
 
-fn rollout(world: &mut World, act: RolloutAct) -> Option<Command> {
+fn rollout(world: &mut World, command: RolloutCommand) -> Option<Command> {
     Some(Command::Rollout {
-        request: Some(world.request()),
-        act: Box::new(act),
+        request: Some(world.next_request_id()),
+        act: Box::new(command),
         at: world.wall(),
     })
 }
 
-fn begin_upgrade(world: &mut World, transfer: Option<Transfer>) -> Option<Command> {
-    let act = UpgradeAct::Begin {
+fn begin_upgrade(world: &mut World, transfer: Option<TransferMode>) -> Option<Command> {
+    let command = UpgradeCommand::Begin {
         to: 18,
         bin_dir: None,
         port_offset: 100,
@@ -284,34 +284,34 @@ fn begin_upgrade(world: &mut World, transfer: Option<Transfer>) -> Option<Comman
         copies_files: false,
         options: Default::default(),
     };
-    upgrade(world, act)
+    upgrade(world, command)
 }
 
 /// Every simulated upgrade returns to the old cluster, because the checks apply to that cluster.
 fn cut_over_and_roll_back(world: &mut World, state: &ClusterState) -> Option<Command> {
     let running = state.upgrade.as_ref().filter(|running| running.order.is_none())?;
     let waited = (world.wall().0 - running.phase_since.0) * MS;
-    let order = match running.phase {
-        UpgradePhase::Following | UpgradePhase::Ready if running.new_turn == 0 => UpgradeOrder::Cutover,
-        UpgradePhase::Following => UpgradeOrder::Abort,
-        UpgradePhase::Switched if waited > 1_000 * MS => UpgradeOrder::Rollback,
+    let request = match running.phase {
+        UpgradePhase::Following | UpgradePhase::Ready if running.new_turn == 0 => UpgradeRequest::Cutover,
+        UpgradePhase::Following => UpgradeRequest::Abort,
+        UpgradePhase::Switched if waited > 1_000 * MS => UpgradeRequest::Rollback,
         _ => return None,
     };
-    upgrade(world, UpgradeAct::Order { order })
+    upgrade(world, UpgradeCommand::Order { order: request })
 }
 
-fn upgrade(world: &mut World, act: UpgradeAct) -> Option<Command> {
+fn upgrade(world: &mut World, command: UpgradeCommand) -> Option<Command> {
     Some(Command::Upgrade {
-        request: Some(world.request()),
-        act: Box::new(act),
+        request: Some(world.next_request_id()),
+        act: Box::new(command),
         at: world.wall(),
     })
 }
 
-fn site(world: &mut World, act: SiteAct) -> Option<Command> {
+fn site(world: &mut World, command: SiteCommand) -> Option<Command> {
     Some(Command::Site {
-        request: Some(world.request()),
-        act,
+        request: Some(world.next_request_id()),
+        act: command,
         at: world.wall(),
     })
 }

@@ -15,7 +15,7 @@ pub use scenario::Scenario;
 use crate::clock::MS;
 use crate::plan::Plan;
 use crate::rng::Rng;
-use crate::tally::Total;
+use crate::coverage::CoverageTotals;
 use crate::tasks::Defect;
 use crate::world::World;
 use agent_core::cluster::{ProcedureControl, SyncMode};
@@ -42,7 +42,7 @@ struct Setup {
 impl Setup {
     fn all(layouts: &[Layout]) -> Vec<Setup> {
         let mut all = Vec::new();
-        for seed in 0..crate::number("PGCTL_SIM_PROCEDURE_SEEDS").unwrap_or(1) {
+        for seed in 0..crate::env_number("PGCTL_SIM_PROCEDURE_SEEDS").unwrap_or(1) {
             for kind in KINDS {
                 for mode in [SyncMode::Async, SyncMode::Quorum, SyncMode::Strict] {
                     all.extend(layouts.iter().map(|&layout| Setup {
@@ -106,7 +106,7 @@ impl Setup {
 struct Results {
     runs: usize,
     failures: Vec<String>,
-    total: Total,
+    total: CoverageTotals,
 }
 
 impl Results {
@@ -120,7 +120,7 @@ impl Results {
         let injected = world.scenario.as_ref().is_some_and(|it| it.injection.is_none());
         assert!(injected, "{name}: the run did not reach its injection point");
         self.runs += 1;
-        self.total.add(&world.tally);
+        self.total.add(&world.coverage);
         if let Some(violation) = world.checks.violation {
             let command: String = format!("{:?}", step.command).chars().take(100).collect();
             self.failures

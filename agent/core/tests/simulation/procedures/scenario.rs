@@ -5,7 +5,7 @@ use crate::clock::{MS, Time};
 use crate::event::Event;
 use crate::raft::{id, index};
 use crate::world::World;
-use agent_core::cluster::{ClusterState, Command, ProcedureAct, ProcedureControl, SyncMode};
+use agent_core::cluster::{ClusterState, Command, ProcedureCommand, ProcedureControl, SyncMode};
 use agent_core::ids::Epoch;
 use std::sync::Arc;
 
@@ -95,7 +95,7 @@ impl World {
         self.healed = true;
         self.boot();
         self.after(START_AFTER, Event::Scenario);
-        self.last = FINISH_WITHIN;
+        self.convergence_deadline = FINISH_WITHIN;
         self.run_events();
     }
 
@@ -112,12 +112,12 @@ impl World {
         self.watch_outage();
         let scenario = self.scenario();
         let idle = scenario.unanswered.is_empty() && scenario.outage.is_none();
-        if !idle || !self.why_not_whole().is_empty() {
-            self.checks.whole_at = None;
+        if !idle || !self.convergence_blocker().is_empty() {
+            self.checks.commits_at_convergence = None;
         } else if let Some(command) = self.scenario().late_copy.take() {
             // The last step has no successor.
             self.commit_unobserved(&command);
-            self.checks.whole_at = None;
+            self.checks.commits_at_convergence = None;
         } else {
             self.done = self.acknowledges_commits();
         }
@@ -125,7 +125,7 @@ impl World {
 
     fn start_when_healthy(&mut self) {
         let state = self.raft.newest().clone();
-        let Some(holder) = state.holder.filter(|_| self.why_not_whole().is_empty()) else {
+        let Some(holder) = state.holder.filter(|_| self.convergence_blocker().is_empty()) else {
             return;
         };
         // A restore returns to this backup, and discards the commits of the next moment.
@@ -139,7 +139,7 @@ impl World {
     }
 
     fn start_procedure(&mut self, kind: &Kind) {
-        self.note(|| format!("--- the operator starts: {}", kind.name));
+        self.trace(|| format!("--- the operator starts: {}", kind.name));
         if let Some(command) = (kind.start)(self) {
             self.submit(command);
         }
@@ -148,13 +148,13 @@ impl World {
     fn submit(&mut self, command: Command) {
         let now = self.now;
         self.scenario().unanswered.push((command.clone(), now));
-        self.operator(command);
+        self.submit_as_operator(command);
     }
 
     fn control(&mut self, id: u64, control: ProcedureControl) {
-        let act = Box::new(ProcedureAct::Control { id, control });
+        let act = Box::new(ProcedureCommand::Control { id, control });
         let command = Command::Procedure {
-            request: Some(self.request()),
+            request: Some(self.next_request_id()),
             act,
             at: self.wall(),
         };
@@ -175,7 +175,7 @@ impl World {
         }
         if self.scenario().unanswered.is_empty() {
             let (state, kinds) = (self.raft.newest().clone(), self.scenario().kinds.clone());
-            if let Some(command) = kinds.iter().find_map(|kind| (kind.attend)(self, &state)) {
+            if let Some(command) = kinds.iter().find_map(|kind| (kind.next_command)(self, &state)) {
                 self.submit(command);
             }
         }
@@ -192,7 +192,7 @@ impl World {
         let due = scenario.injection.take_if(|(step, _)| step.number == number);
         if let Some((step, _)) = &due {
             assert_eq!(step.command, *command, "the run repeats the run without faults");
-            self.note(|| format!("--- injection at step {number}"));
+            self.trace(|| format!("--- injection at step {number}"));
         }
         let injection = due.map(|(_, injection)| injection);
         match injection {
@@ -222,7 +222,7 @@ impl World {
         match injection {
             Some(Injection::CrashAfter) => self.crash_proposer(from),
             Some(Injection::Repeat) => {
-                self.check_replay(command, &after);
+                self.check_idempotent(command, &after);
                 self.commit_unobserved(command);
             }
             Some(Injection::RepeatLate) => self.scenario().late_copy = Some(command.clone()),
@@ -263,7 +263,7 @@ impl World {
                 .expect("the cluster is bootstrapped"),
         );
         self.kill_server(node);
-        self.guard_starts_anew(node);
+        self.reset_guard(node);
         self.stop_agent(node);
         self.scenario().outage = Some(Outage {
             node,
@@ -282,12 +282,12 @@ impl World {
             && state.holder != Some(id(outage.node))
             && state.accepts_clients();
         if lasted >= SHORTEST_OUTAGE && serves && !self.effects.pooler_paused {
-            self.tally
+            self.coverage
                 .count("the others served while the killed primary was down");
         } else if lasted >= SHORTEST_OUTAGE && !serves && self.depends_on(&outage) {
-            self.tally.count("the cluster had to wait for the killed primary");
+            self.coverage.count("the cluster had to wait for the killed primary");
         } else if lasted >= LONGEST_OUTAGE {
-            let why = self.why_not_whole();
+            let why = self.convergence_blocker();
             let paused = self.effects.pooler_paused;
             return self.violation(&format!(
                 "the majority does not serve clients (pooler paused: {paused}): {why}"
@@ -310,8 +310,8 @@ impl World {
             return false;
         }
         let has_restored_data = |node: usize| {
-            let data = self.usable(node).filter(|_| node != outage.node);
-            data.is_some_and(|data| restores.counts(id(node), self.wal.position(data.place)))
+            let data = self.usable_data(node).filter(|_| node != outage.node);
+            data.is_some_and(|data| restores.position_counts(id(node), self.wal.position(data.position)))
         };
         // No node knows how much a primary has written if it fails before it reports its promotion.
         let end_unknown = state.promotion.is_none();

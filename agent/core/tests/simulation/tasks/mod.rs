@@ -17,7 +17,7 @@ pub use upgrade::Conversion;
 
 use crate::clock::MS;
 use crate::event::Timer;
-use crate::postgres::Run;
+use crate::postgres::RunState;
 use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::{ClusterState, Command, MemberKind, RestorePhase};
@@ -59,7 +59,7 @@ pub struct Effects {
 
 impl World {
     pub fn run_tasks(&mut self, node: usize) {
-        if !self.plan.tasks || self.nodes[node].old {
+        if !self.plan.tasks || self.nodes[node].runs_old_version {
             return;
         }
         let state = self.state(node);
@@ -104,7 +104,7 @@ impl World {
     fn writable_epoch(&self, node: usize) -> Option<Epoch> {
         let agent = self.nodes[node].agent.as_ref()?;
         let lease = agent.holder.as_ref()?;
-        let serves = lease.valid(self.reading(node)) && self.nodes[node].server.run == Run::Primary;
+        let serves = lease.is_valid(self.reading(node)) && self.nodes[node].server.run == RunState::Primary;
         agent
             .memory
             .gate
@@ -128,14 +128,14 @@ impl World {
             ("a restore", restore.is_some()),
             ("an upgrade", state.upgrade.is_some()),
             ("a site change", state.following.is_some()),
-            ("a rollout", rollout.is_some_and(|it| !it.phase.ended())),
+            ("a rollout", rollout.is_some_and(|it| !it.phase.has_ended())),
             (
                 "the verification of a rollout",
                 !self.rollout_is_in_the_database(),
             ),
             ("a scheduled job", !state.duties.running.is_empty()),
             ("a requested job", !state.duties.ordered.is_empty()),
-            ("a password rotation", !self.passwords_are_in_effect()),
+            ("a password rotation", !self.passwords_are_applied()),
             (
                 "a procedure record",
                 state.procedures.unfinished().next().is_some(),

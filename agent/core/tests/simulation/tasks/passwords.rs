@@ -3,9 +3,9 @@
 
 use super::Defect;
 use crate::clock::{MS, Time};
-use crate::postgres::Run;
+use crate::postgres::RunState;
 use crate::raft::index;
-use crate::wal::Place;
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::{ClusterState, Command, Secrets};
 use agent_core::ids::Epoch;
@@ -17,7 +17,7 @@ const ROLES_AFTER: Time = 500 * MS;
 
 /// Every `ALTER ROLE`, on any timeline, oldest first.
 #[derive(Debug, Default)]
-pub struct Roles(Vec<(Place, Secret)>);
+pub struct Roles(Vec<(WalPoint, Secret)>);
 
 #[derive(Debug, Default)]
 pub struct Task {
@@ -28,8 +28,8 @@ pub struct Task {
 }
 
 impl World {
-    pub fn rotation(&mut self) -> Command {
-        let request = self.request();
+    pub fn rotation_command(&mut self) -> Command {
+        let request = self.next_request_id();
         let password = Secret::from(format!("password-{}", request.0));
         Command::ChangeSecrets {
             request,
@@ -54,9 +54,9 @@ impl World {
 
     pub fn accepts_password(&self, node: usize, password: &Secret) -> bool {
         let mut changes = self.effects.roles.0.iter().rev();
-        let replayed = self.nodes[node].server.place().map(|place| Place {
+        let replayed = self.nodes[node].server.position().map(|point| WalPoint {
             lsn: self.replay_lsn(node),
-            ..place
+            ..point
         });
         match changes.find(|(at, _)| replayed.is_some_and(|replayed| self.wal.contains(replayed, *at))) {
             Some((_, current)) => current == password,
@@ -92,15 +92,15 @@ impl World {
         if changed {
             self.nodes[node].server.set_password(wanted);
         }
-        let primary = self.nodes[node].server.run == Run::Primary;
+        let primary = self.nodes[node].server.run == RunState::Primary;
         if (changed || slow || opened) && primary && !self.accepts_password(node, wanted) {
-            self.tally.count("a primary changed the replication password");
-            let place = self.commit_locally(node);
-            self.effects.roles.0.push((place, wanted.clone()));
+            self.coverage.count("a primary changed the replication password");
+            let point = self.commit_locally(node);
+            self.effects.roles.0.push((point, wanted.clone()));
         }
     }
 
-    pub(super) fn passwords_are_in_effect(&self) -> bool {
+    pub(super) fn passwords_are_applied(&self) -> bool {
         let state = self.raft.newest();
         let wanted = &state.secrets.replication_password;
         let configured = |node: usize| self.nodes[node].server.options.password == *wanted;

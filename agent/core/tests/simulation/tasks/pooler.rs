@@ -86,7 +86,7 @@ impl World {
         let reading = self.reading(node);
         let lease = self.agent(node).holder.as_ref();
         // After the lease, another agent may already have resumed the pooler for this record.
-        let accepted = accepted && lease.is_some_and(|it| it.valid(reading) && it.epoch() == epoch);
+        let accepted = accepted && lease.is_some_and(|it| it.is_valid(reading) && it.epoch() == epoch);
         let client = &mut self.tasks(node).pooler;
         let Some((_, pause)) = &mut client.hold else {
             return;
@@ -95,8 +95,8 @@ impl World {
         if accepted && client.paused {
             client.resumed.remove(&id(node));
             self.effects.pooler_paused = true;
-            self.tally.count("a pooler was paused");
-            self.note(|| format!("n{} pauses the pooler", node + 1));
+            self.coverage.count("a pooler was paused");
+            self.trace(|| format!("n{} pauses the pooler", node + 1));
         }
     }
 
@@ -111,7 +111,7 @@ impl World {
         let recording = self.is_recording(node);
         let client = &mut self.tasks(node).pooler;
         let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
-            upgrade.new_side().refused.is_none() && client.new_cluster_serves == Some(upgrade.new_turn)
+            upgrade.new_cluster_admission().refused.is_none() && client.new_cluster_serves == Some(upgrade.new_turn)
         });
         if recording || client.hold.is_some() || !(state.accepts_clients() || moved) {
             return;
@@ -124,7 +124,7 @@ impl World {
             || (recorded && self.plan.defect != Some(Defect::PauseRecordsIgnored))
         {
             self.effects.pooler_paused = false;
-            self.note(|| format!("n{} resumes the pooler", node + 1));
+            self.trace(|| format!("n{} resumes the pooler", node + 1));
         }
         for (owner, pause) in
             pauses().filter(|(owner, pause)| *owner != id(node) && names_the_database(pause))

@@ -2,17 +2,17 @@
 
 use crate::raft::id;
 use crate::world::World;
-use agent_core::cluster::{Command, ProcedureAct, ReinitPhase};
+use agent_core::cluster::{Command, ProcedureCommand, ReinitPhase};
 
 impl World {
     pub fn reinit_request(&mut self, node: usize) -> Command {
-        let act = ProcedureAct::RequestReinit {
+        let command = ProcedureCommand::RequestReinit {
             node: id(node),
             delete_old_data: false,
         };
         Command::Procedure {
-            request: Some(self.request()),
-            act: Box::new(act),
+            request: Some(self.next_request_id()),
+            act: Box::new(command),
             at: self.wall(),
         }
     }
@@ -29,18 +29,18 @@ impl World {
         let reinit = state
             .reinit_due(id(node), &pg)
             .expect("a reinitialization is due");
-        let act = match reinit.phase {
-            ReinitPhase::Requested => ProcedureAct::BeginReinit {
+        let command = match reinit.phase {
+            ReinitPhase::Requested => ProcedureCommand::BeginReinit {
                 node: id(node),
                 request: reinit.request.clone(),
                 old: pg.data,
             },
-            ReinitPhase::Replacing { .. } if self.has_pledged_to_stay_cut(node) => ProcedureAct::End {
+            ReinitPhase::Replacing { .. } if self.pledge_forbids_upstream(node) => ProcedureCommand::End {
                 key: reinit.key(),
                 failure: Some("the primary is changing".to_owned()),
             },
             ReinitPhase::Replacing { .. } => {
-                self.tally.count("a node was reinitialized on request");
+                self.coverage.count("a node was reinitialized on request");
                 self.empty_disk(node);
                 self.forget_lineage(node);
                 return self.propose_note(node, "data-set-aside");
@@ -50,14 +50,14 @@ impl World {
             node,
             Command::Procedure {
                 request: None,
-                act: Box::new(act),
+                act: Box::new(command),
                 at: self.wall(),
             },
         );
     }
 
     pub(super) fn forget_lineage(&mut self, node: usize) {
-        self.whole_again(node);
+        self.mark_data_intact(node);
         self.agent(node).memory.lineage = None;
         self.nodes[node].disk.lineage = None;
     }

@@ -2,7 +2,7 @@
 //! backup.
 
 use crate::postgres::Data;
-use crate::wal::Place;
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::RestoreTarget;
 use agent_core::decide::node::RestoredData;
@@ -29,7 +29,7 @@ impl World {
         let aside = before
             .filter(|mark| mark.data.id == *id)
             .map_or(current, |mark| mark.aside);
-        self.lost.extend(current.map(|data| (node, data)));
+        self.lost_data.extend(current.map(|data| (node, data)));
         let data = RestoredData {
             id: id.clone(),
             round,
@@ -50,13 +50,13 @@ impl World {
             .clone()
             .expect("the restore has begun");
         let backup = self.restored(&mark.data.backup).expect("the backup exists");
-        let id = self.new_data(node);
+        let id = self.allocate_data_id(node);
         self.nodes[node].server.data = Some(Data { id, ..backup });
         mark.data.ready = true;
         self.set_restore_mark(node, Some(mark));
     }
 
-    pub fn put_back(&mut self, node: usize) {
+    pub fn revert_restore(&mut self, node: usize) {
         if let Some(mark) = self.nodes[node].disk.restore.take() {
             self.nodes[node].server.data = mark.aside;
         }
@@ -81,7 +81,7 @@ impl World {
         mark.is_none_or(|mark| mark.data.may_report_position(&self.state(node)))
     }
 
-    pub fn recovery_target(&self, target: &RestoreTarget) -> Option<Place> {
-        Some(self.restored(target.backup.as_ref()?)?.place)
+    pub fn recovery_target(&self, target: &RestoreTarget) -> Option<WalPoint> {
+        Some(self.restored(target.backup.as_ref()?)?.position)
     }
 }

@@ -1,15 +1,15 @@
 //! The rollout executor (`rollout/executor.rs`). Each step is one transaction that also writes its ledger row.
 
 use crate::clock::{MS, Time};
-use crate::postgres::Who;
+use crate::postgres::CommitOrigin;
 use crate::raft::{id, index};
-use crate::wal::Place;
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::{
-    ClusterState, Command, Rollout, RolloutAct, RolloutPhase, RolloutPlan, RolloutStep, StepReport,
+    ClusterState, Command, Rollout, RolloutCommand, RolloutPhase, RolloutPlan, RolloutStep, StepReport,
 };
 use agent_core::ids::{Epoch, RequestId};
-use agent_core::rollout::{Move, next_move};
+use agent_core::rollout::{RolloutAction, next_move};
 
 /// The shortest duration of a step. An abort can be committed within it even if the log is slow.
 const STEP: Time = 800 * MS;
@@ -22,7 +22,7 @@ pub struct Ledger(Vec<Row>);
 struct Row {
     rollout: RequestId,
     step: u32,
-    place: Place,
+    place: WalPoint,
     /// False if the transaction reverted the step.
     applied: bool,
 }
@@ -31,10 +31,10 @@ struct Row {
 #[derive(Debug)]
 pub struct Confirmation {
     /// The rollout, the epoch, the step, and whether it is applied or reverted.
-    of: (RequestId, Epoch, u32, bool),
+    key: (RequestId, Epoch, u32, bool),
     until: Time,
     lsn: u64,
-    server_life: u64,
+    server_incarnation: u64,
 }
 
 impl World {
@@ -49,14 +49,14 @@ impl World {
             ..RolloutPlan::default()
         };
         Command::Rollout {
-            request: Some(self.request()),
-            act: Box::new(RolloutAct::Start { plan }),
+            request: Some(self.next_request_id()),
+            act: Box::new(RolloutCommand::Start { plan }),
             at: self.wall(),
         }
     }
 
     pub fn step_is_applied(&self, node: usize, rollout: &Rollout, step: u32) -> bool {
-        let end = self.nodes[node].server.place();
+        let end = self.nodes[node].server.position();
         let rows = self.effects.ledger.0.iter().rev();
         let mut rows = rows.filter(|row| row.rollout == rollout.id && row.step == step);
         rows.find(|row| end.is_some_and(|end| self.wal.contains(end, row.place)))
@@ -79,46 +79,46 @@ impl World {
         }
         let next = next_move(state, id(node), self.writable_epoch(node));
         let (id, epoch) = (rollout.id.clone(), state.epoch);
-        let act = match next {
-            Move::Rest => return,
-            Move::Verify => RolloutAct::Verified {
+        let rollout_command = match next {
+            RolloutAction::Idle => return,
+            RolloutAction::Verify => RolloutCommand::Verified {
                 id,
                 epoch,
-                kept: self.applied_steps(node, rollout).min(rollout.next()),
+                kept: self.applied_steps(node, rollout).min(rollout.next_index()),
                 taken_back: false,
             },
-            Move::Intend(step) => RolloutAct::Intend {
+            RolloutAction::RecordIntent(step) => RolloutCommand::Intend {
                 id,
                 step,
                 epoch,
                 node: crate::raft::id(node),
             },
-            Move::CleanUp(step) if !self.step_is_applied(node, rollout, step) => RolloutAct::Cleaned {
+            RolloutAction::CleanUp(step) if !self.step_is_applied(node, rollout, step) => RolloutCommand::Cleaned {
                 id,
                 step,
                 epoch,
                 left: String::new(),
             },
-            Move::Carry(step) | Move::CleanUp(step) | Move::Undo(step) => {
-                let applied = next != Move::Undo(step);
+            RolloutAction::Execute(step) | RolloutAction::CleanUp(step) | RolloutAction::Undo(step) => {
+                let applied = next != RolloutAction::Undo(step);
                 let report = StepReport::default();
                 match self.write_step(node, rollout, epoch, step, applied) {
                     false => return self.poll_soon(node),
-                    true if applied => RolloutAct::Done {
+                    true if applied => RolloutCommand::Done {
                         id,
                         step,
                         epoch,
                         report,
                     },
-                    true => RolloutAct::Undone { id, step, epoch },
+                    true => RolloutCommand::Undone { id, step, epoch },
                 }
             }
-            Move::Finish => RolloutAct::Finished {
+            RolloutAction::Finish => RolloutCommand::Finished {
                 id,
                 epoch,
                 fingerprint: String::new(),
             },
-            Move::EndAbort => RolloutAct::Aborted {
+            RolloutAction::FinishAbort => RolloutCommand::Aborted {
                 id,
                 epoch,
                 message: String::new(),
@@ -126,7 +126,7 @@ impl World {
         };
         let command = Command::Rollout {
             request: None,
-            act: Box::new(act),
+            act: Box::new(rollout_command),
             at: self.wall(),
         };
         self.propose(node, command);
@@ -135,20 +135,20 @@ impl World {
     /// Executes or reverts a step, unless the ledger shows that this was done. Returns whether the synchronous standbys
     /// have confirmed the change.
     fn write_step(&mut self, node: usize, rollout: &Rollout, epoch: Epoch, step: u32, applied: bool) -> bool {
-        let (of, server_life) = (
+        let (key, server_life) = (
             (rollout.id.clone(), epoch, step, applied),
-            self.nodes[node].server.life,
+            self.nodes[node].server.incarnation,
         );
         let waiting = self.tasks(node).rollout.as_ref();
-        let waiting = waiting.filter(|it| it.of == of && it.server_life == server_life);
+        let waiting = waiting.filter(|it| it.key == key && it.server_incarnation == server_life);
         if let Some((lsn, until)) = waiting.map(|it| (it.lsn, it.until)) {
             let mut commits = self.nodes[node].server.waiting.iter();
-            return self.now >= until && !commits.any(|commit| commit.place.lsn == lsn);
+            return self.now >= until && !commits.any(|commit| commit.position.lsn == lsn);
         }
         let repeated = self.step_is_applied(node, rollout, step) == applied;
-        if let Some(place) = self.commit(node, 100, Who::Client) {
+        if let Some(place) = self.commit(node, 100, CommitOrigin::Client) {
             if !repeated {
-                self.tally.count("a rollout step was executed");
+                self.coverage.count("a rollout step was executed");
                 self.effects.ledger.0.push(Row {
                     rollout: rollout.id.clone(),
                     step,
@@ -157,10 +157,10 @@ impl World {
                 });
             }
             self.tasks(node).rollout = Some(Confirmation {
-                of,
+                key,
                 until: self.now + STEP,
                 lsn: place.lsn,
-                server_life,
+                server_incarnation: server_life,
             });
         }
         false
@@ -174,7 +174,7 @@ impl World {
             done.filter(|rollout| rollout.phase == RolloutPhase::Done),
             state.holder,
         ) {
-            (Some(rollout), Some(holder)) => self.applied_steps(index(holder), rollout) == rollout.next(),
+            (Some(rollout), Some(holder)) => self.applied_steps(index(holder), rollout) == rollout.next_index(),
             _ => true,
         }
     }

@@ -2,11 +2,11 @@
 //! claim, publishes the result and reports completion.
 
 use crate::clock::{MS, Time};
-use crate::postgres::Run;
+use crate::postgres::RunState;
 use crate::raft::id;
 use crate::world::World;
-use agent_core::cluster::{ClusterState, Command, Duty, DutyChange, DutyOutcome, DutyRecord};
-use agent_core::decide::cluster::{FRESH, is_heard_of};
+use agent_core::cluster::{ClusterState, Command, JobRun, JobCommand, JobOutcome, JobRecord};
+use agent_core::decide::cluster::{REPORT_MAX_AGE, is_reported};
 use agent_core::view::ArchiveReport;
 
 const DURATION: Time = 600 * MS;
@@ -23,10 +23,10 @@ pub struct Runner {
 
 #[derive(Debug)]
 struct Job {
-    duty: Duty,
+    job_run: JobRun,
     until: Time,
-    server_life: u64,
-    outcome: Option<DutyOutcome>,
+    server_incarnation: u64,
+    outcome: Option<JobOutcome>,
 }
 
 impl World {
@@ -38,20 +38,20 @@ impl World {
             .tasks
             .jobs;
         Some(ArchiveReport {
-            duties: runner.running.iter().map(|job| job.duty.id.clone()).collect(),
+            duties: runner.running.iter().map(|job| job.job_run.id.clone()).collect(),
             ..ArchiveReport::default()
         })
     }
 
-    /// The coordinator's record of jobs that do not report (`Coordinator::remember`).
+    /// The coordinator's record of jobs that do not report (`Coordinator::update_memory`).
     pub fn track_silent_jobs(&mut self, node: usize, state: &ClusterState) {
         let now = self.nodes[node].clock.mono(self.now);
         let agent = self.agent(node);
         let silent = &mut agent.coordinator.duty_silent_since;
         silent.retain(|kind, _| state.duties.running.contains_key(kind));
-        for (kind, duty) in &state.duties.running {
-            let report = agent.reports.fresh(duty.node, now, FRESH);
-            if is_heard_of(duty, report.map(|report| &**report)) {
+        for (kind, job_run) in &state.duties.running {
+            let report = agent.reports.fresh(job_run.node, now, REPORT_MAX_AGE);
+            if is_reported(job_run, report.map(|report| &**report)) {
                 silent.remove(kind);
             } else {
                 silent.entry(*kind).or_insert(now);
@@ -61,44 +61,44 @@ impl World {
 
     pub(super) fn run_scheduled_jobs(&mut self, node: usize, state: &ClusterState) {
         let (now, at, it) = (self.now, self.wall(), &self.nodes[node]);
-        let (incarnation, server_life) = (it.life, it.server.life);
-        let runs = matches!(it.server.run, Run::Primary | Run::Standby);
+        let (incarnation, server_incarnation) = (it.incarnation, it.server.incarnation);
+        let runs = matches!(it.server.run, RunState::Primary | RunState::Standby);
         let runner = &mut self.tasks(node).jobs;
         let Some(job) = &mut runner.running else {
-            let mut duties = state.duties.running.values();
-            let assigned = |duty: &&Duty| {
-                (duty.node, duty.incarnation) == (id(node), incarnation) && !runner.started.contains(&duty.id)
+            let mut job_runs = state.duties.running.values();
+            let assigned = |job_run: &&JobRun| {
+                (job_run.node, job_run.incarnation) == (id(node), incarnation) && !runner.started.contains(&job_run.id)
             };
-            if let Some(duty) = duties.find(assigned) {
-                runner.started.push(duty.id.clone());
+            if let Some(job_run) = job_runs.find(assigned) {
+                runner.started.push(job_run.id.clone());
                 runner.running = Some(Job {
-                    duty: duty.clone(),
+                    job_run: job_run.clone(),
                     until: now + DURATION,
-                    server_life,
+                    server_incarnation,
                     outcome: None,
                 });
             }
             return;
         };
-        if now < job.until && (!runs || job.server_life != server_life) {
-            job.outcome = Some(DutyOutcome::Failed);
+        if now < job.until && (!runs || job.server_incarnation != server_incarnation) {
+            job.outcome = Some(JobOutcome::Failed);
         }
-        let duty = &job.duty;
+        let job_run = &job.job_run;
         let change = match job.outcome {
             None if now < job.until => return,
-            None => DutyChange::Seal {
-                kind: duty.kind,
-                id: duty.id.clone(),
+            None => JobCommand::Seal {
+                kind: job_run.kind,
+                id: job_run.id.clone(),
                 node: id(node),
             },
-            Some(outcome) => DutyChange::End {
-                record: DutyRecord {
-                    kind: duty.kind,
-                    id: duty.id.clone(),
+            Some(outcome) => JobCommand::End {
+                record: JobRecord {
+                    kind: job_run.kind,
+                    id: job_run.id.clone(),
                     node: state.name_of(id(node)),
-                    due: Some(duty.due),
-                    attempt: duty.attempt,
-                    began: duty.claimed_at,
+                    due: Some(job_run.due),
+                    attempt: job_run.attempt,
+                    began: job_run.claimed_at,
                     ended: at,
                     outcome,
                     text: String::new(),
@@ -110,18 +110,18 @@ impl World {
         self.propose(node, Command::Duty(Box::new(change)));
     }
 
-    pub(super) fn job_change_ended(&mut self, node: usize, change: &DutyChange, accepted: bool) {
+    pub(super) fn job_change_ended(&mut self, node: usize, change: &JobCommand, accepted: bool) {
         let running = &mut self.tasks(node).jobs.running;
         match (change, running.as_mut()) {
-            (DutyChange::Seal { .. }, Some(job)) if !accepted => job.outcome = Some(DutyOutcome::Failed),
-            (DutyChange::Seal { id, .. }, Some(job)) => {
-                job.outcome = Some(DutyOutcome::Done);
+            (JobCommand::Seal { .. }, Some(job)) if !accepted => job.outcome = Some(JobOutcome::Failed),
+            (JobCommand::Seal { id, .. }, Some(job)) => {
+                job.outcome = Some(JobOutcome::Done);
                 if self.effects.backups.0.contains(id) {
                     self.violation(&format!("job \"{id}\" published its result twice"));
                 }
                 self.effects.backups.0.push(id.clone());
             }
-            (DutyChange::End { record }, Some(job)) if accepted && record.id == job.duty.id => {
+            (JobCommand::End { record }, Some(job)) if accepted && record.id == job.job_run.id => {
                 *running = None
             }
             _ => {}

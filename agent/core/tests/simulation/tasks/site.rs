@@ -2,12 +2,12 @@
 //! WAL, is promoted once this cluster has stopped, and stops writing before this cluster is promoted again.
 
 use crate::clock::{MS, Time};
-use crate::postgres::{Data, Run, SYSTEM};
-use crate::wal::Place;
+use crate::postgres::{Data, RunState, SYSTEM};
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::ClusterState;
-use agent_core::handover::{RemoteServer, RemoteState, may_promote};
-use agent_core::not_streaming::{Answer, NotStreaming};
+use agent_core::site_handover::{RemoteServer, RemoteState, may_promote};
+use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis};
 use agent_core::pg::{ControlState, Lsn};
 
 /// A pseudo node index that represents the source cluster.
@@ -23,11 +23,11 @@ pub struct SourceCluster {
 
 impl World {
     pub(super) fn track_source_cluster(&mut self, before: &ClusterState, after: &ClusterState) {
-        match (before.follows_another_site(), after.follows_another_site()) {
+        match (before.is_standby_cluster(), after.is_standby_cluster()) {
             (false, true) => self.promote_source_cluster(after),
             (true, false) => {
                 if let Some(source) = self.effects.source.take() {
-                    self.checks.losses.require(source.data.place, self.now);
+                    self.checks.losses.require(source.data.position, self.now);
                 }
             }
             _ => {}
@@ -35,18 +35,18 @@ impl World {
     }
 
     fn promote_source_cluster(&mut self, state: &ClusterState) {
-        let all = || (0..self.nodes.len()).filter_map(|node| self.usable(node));
-        let furthest = all().max_by_key(|data| self.wal.position(data.place));
+        let all = || (0..self.nodes.len()).filter_map(|node| self.usable_data(node));
+        let furthest = all().max_by_key(|data| self.wal.position(data.position));
         let furthest = furthest.expect("a node has data");
-        let timeline = all().map(|data| data.newest).fold(state.timeline.0, u32::max) + 1;
-        let place = Place {
-            branch: self.wal.begin(timeline, Some(furthest.place)),
-            lsn: furthest.place.lsn + 100,
+        let timeline = all().map(|data| data.newest_timeline).fold(state.timeline.0, u32::max) + 1;
+        let place = WalPoint {
+            branch: self.wal.begin(timeline, Some(furthest.position)),
+            lsn: furthest.position.lsn + 100,
         };
         let data = Data {
-            place,
+            position: place,
             control_timeline: timeline,
-            newest: timeline,
+            newest_timeline: timeline,
             state: ControlState::InProduction,
             ..furthest
         };
@@ -63,7 +63,7 @@ impl World {
             .as_mut()
             .filter(|it| self.now < it.writes_until)
         {
-            source.data.place.lsn += 50;
+            source.data.position.lsn += 50;
         }
     }
 
@@ -74,26 +74,26 @@ impl World {
     pub fn stream_from_source_cluster(&mut self, node: usize) {
         let server = &self.nodes[node].server;
         let connects = server.streams_from_source || self.has_replayed_all(node);
-        let end = self.source_cluster_data().map(|data| data.place);
+        let end = self.source_cluster_data().map(|data| data.position);
         let end =
-            end.filter(|end| connects && server.place().is_some_and(|own| self.wal.contains(*end, own)));
+            end.filter(|end| connects && server.position().is_some_and(|local| self.wal.contains(*end, local)));
         self.nodes[node].server.streams_from_source = end.is_some();
         if let Some(end) = end {
             self.receive_wal(node, end);
-            self.ship(node);
+            self.send_wal(node);
         }
     }
 
     /// Returns the diagnosis that the agent gets if its standby has WAL that the source cluster lacks.
-    pub fn divergence_from_source(&self, node: usize) -> Option<NotStreaming> {
-        let (end, own) = (
-            self.source_cluster_data()?.place,
-            self.nodes[node].server.place()?,
+    pub fn divergence_from_source(&self, node: usize) -> Option<StreamingDiagnosis> {
+        let (end, local) = (
+            self.source_cluster_data()?.position,
+            self.nodes[node].server.position()?,
         );
-        let at = Lsn(own.lsn - self.wal.missing(end, own));
-        (!self.wal.contains(end, own)).then(|| NotStreaming {
-            answer: Some(Answer::Left { at }),
-            ..NotStreaming::default()
+        let at = Lsn(local.lsn - self.wal.missing(end, local));
+        (!self.wal.contains(end, local)).then(|| StreamingDiagnosis {
+            answer: Some(UpstreamAnswer::Left { at }),
+            ..StreamingDiagnosis::default()
         })
     }
 
@@ -106,7 +106,7 @@ impl World {
             true => RemoteState::Primary { system_id: SYSTEM },
             false => RemoteState::Standby {
                 system_id: SYSTEM,
-                position: self.wal.position(source.data.place),
+                position: self.wal.position(source.data.position),
                 may_fail_over: false,
             },
         };
@@ -117,9 +117,9 @@ impl World {
         let ineligible = self.ineligible_nodes();
         let standbys = (0..self.nodes.len())
             .filter(|node| !ineligible.contains(node) && self.nodes[*node].agent.is_some())
-            .filter(|node| self.nodes[*node].server.run == Run::Standby);
+            .filter(|node| self.nodes[*node].server.run == RunState::Standby);
         let best = standbys
-            .filter_map(|node| Some(self.wal.position(self.usable(node)?.place)))
+            .filter_map(|node| Some(self.wal.position(self.usable_data(node)?.position)))
             .max();
         best.is_some_and(|ours| may_promote(SYSTEM, ours, &other).is_ok())
     }

@@ -2,7 +2,7 @@
 
 use super::pooler::{Owner, Pause};
 use crate::clock::{MS, Time};
-use crate::postgres::Run;
+use crate::postgres::RunState;
 use crate::world::World;
 use agent_core::cluster::{ClusterState, Command, Switchover};
 use agent_core::decide::cluster::switchover_checks;
@@ -62,7 +62,7 @@ impl World {
     fn begin_checkpoint(&mut self) -> Stage {
         Stage::Checkpoint {
             began: self.now,
-            until: self.now + self.takes(10 * MS, self.plan.longest_checkpoint),
+            until: self.now + self.draw_duration(10 * MS, self.plan.longest_checkpoint),
         }
     }
 
@@ -93,10 +93,10 @@ impl World {
             .is_some_and(|since| now - since >= deadline);
         let request = preparer.switchover.request.clone();
         match preparer.stage {
-            Stage::Checkpoint { .. } if server.run != Run::Primary => Stage::Abort("the checkpoint failed"),
+            Stage::Checkpoint { .. } if server.run != RunState::Primary => Stage::Abort("the checkpoint failed"),
             Stage::Checkpoint { began, until } if now >= until.max(server.hung_until) => {
                 preparer.rehearsing_since.get_or_insert(now);
-                let mark = server.place().map_or(0, |place| place.lsn);
+                let mark = server.position().map_or(0, |place| place.lsn);
                 Stage::Replay { began, mark }
             }
             Stage::Replay { began, mark }
@@ -161,7 +161,7 @@ impl World {
         };
         let has_replayed = |member: &NodeId| {
             let mut senders = primary.standbys.iter();
-            senders.any(|it| it.replay.0 >= mark && state.follower(*member, &it.application_name).is_some())
+            senders.any(|it| it.replay.0 >= mark && state.parse_application_name(*member, &it.application_name).is_some())
         };
         let enough = state
             .sync_rule()

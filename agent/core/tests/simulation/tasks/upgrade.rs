@@ -5,10 +5,10 @@
 
 use super::pooler::{Owner, Pause};
 use crate::clock::{MS, Time};
-use crate::postgres::Run;
+use crate::postgres::RunState;
 use crate::raft::id;
 use crate::world::World;
-use agent_core::cluster::{ClusterState, Command, Upgrade, UpgradeAct, UpgradeOrder, UpgradePhase};
+use agent_core::cluster::{ClusterState, Command, Upgrade, UpgradeCommand, UpgradeRequest, UpgradePhase};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use std::collections::BTreeSet;
 
@@ -54,20 +54,20 @@ enum Stage {
 }
 
 impl World {
-    fn propose_upgrade(&mut self, node: usize, act: UpgradeAct) {
+    fn propose_upgrade(&mut self, node: usize, upgrade_command: UpgradeCommand) {
         let command = Command::Upgrade {
             request: None,
-            act: Box::new(act),
+            act: Box::new(upgrade_command),
             at: self.wall(),
         };
         self.propose(node, command);
     }
 
-    fn reach(&mut self, node: usize, upgrade: &Upgrade, (epoch, turn): Basis, phase: UpgradePhase) {
+    fn propose_phase(&mut self, node: usize, upgrade: &Upgrade, (epoch, turn): Basis, phase: UpgradePhase) {
         let id = upgrade.id.clone();
         self.propose_upgrade(
             node,
-            UpgradeAct::Reach {
+            UpgradeCommand::Reach {
                 id,
                 epoch,
                 turn,
@@ -76,14 +76,14 @@ impl World {
         );
     }
 
-    fn drop_upgrade_order(&mut self, node: usize, upgrade: &Upgrade, why: &str) {
-        let act = UpgradeAct::Note {
+    fn drop_upgrade_request(&mut self, node: usize, upgrade: &Upgrade, why: &str) {
+        let upgrade_command = UpgradeCommand::Note {
             id: upgrade.id.clone(),
             text: why.to_owned(),
             order_dropped: true,
             pause_ms: None,
         };
-        self.propose_upgrade(node, act);
+        self.propose_upgrade(node, upgrade_command);
     }
 
     pub(super) fn run_upgrade(&mut self, node: usize, state: &ClusterState) {
@@ -116,11 +116,11 @@ impl World {
             Stage::Pausing(phase, basis) => match self.pause_pooler(node, Owner::Upgrade, state) {
                 Pause::Pending => return stage,
                 Pause::Held => {
-                    self.reach(node, upgrade, basis, phase);
+                    self.propose_phase(node, upgrade, basis, phase);
                     return Stage::Entering(phase, basis.0, now);
                 }
                 Pause::Failed => {
-                    self.drop_upgrade_order(node, upgrade, "could not pause a connection pooler")
+                    self.drop_upgrade_request(node, upgrade, "could not pause a connection pooler")
                 }
             },
             Stage::Entering(phase, epoch, since) if upgrade.phase == phase && upgrade.transfer.is_none() => {
@@ -136,9 +136,9 @@ impl World {
                 let server = &self.nodes[node].server;
                 if phase == UpgradePhase::RollingBack {
                     self.control_new_cluster(upgrade);
-                    self.reach(node, upgrade, basis, UpgradePhase::Following);
-                } else if server.run == Run::Primary && server.options.refuses_clients {
-                    self.reach(node, upgrade, basis, UpgradePhase::Switched);
+                    self.propose_phase(node, upgrade, basis, UpgradePhase::Following);
+                } else if server.run == RunState::Primary && server.options.refuses_clients {
+                    self.propose_phase(node, upgrade, basis, UpgradePhase::Switched);
                 }
                 return stage;
             }
@@ -158,7 +158,7 @@ impl World {
             Aborting, Building, Converting, Copying, CuttingOver, Following, Ready, RollingBack, Stopping,
             Switched,
         };
-        let converts = state.stands_still().is_some() && state.holder == Some(id(node));
+        let converts = state.stopped_by_upgrade().is_some() && state.holder == Some(id(node));
         if !converts && self.writable_epoch(node) != Some(state.epoch) {
             return Stage::Idle;
         }
@@ -166,7 +166,7 @@ impl World {
         let (in_place, conversion) = (upgrade.transfer.is_some(), self.nodes[node].disk.conversion);
         let rollout = state.rollouts.current.as_ref();
         let next = match (upgrade.phase, upgrade.order) {
-            (Building | Copying | Following, Some(UpgradeOrder::Abort)) => Aborting,
+            (Building | Copying | Following, Some(UpgradeRequest::Abort)) => Aborting,
             (Building, _) if in_place => {
                 self.nodes[node].disk.conversion = Conversion::Empty;
                 Ready
@@ -174,11 +174,11 @@ impl World {
             (Building, _) => Copying,
             (Copying | CuttingOver, _) => Following,
             (Ready, _) if conversion != Conversion::Empty => Building,
-            (Ready | Following, Some(UpgradeOrder::Cutover)) => {
-                if rollout.is_none_or(|rollout| rollout.phase.ended()) {
+            (Ready | Following, Some(UpgradeRequest::Cutover)) => {
+                if rollout.is_none_or(|rollout| rollout.phase.has_ended()) {
                     return Stage::Pausing(if in_place { Stopping } else { CuttingOver }, basis);
                 }
-                self.drop_upgrade_order(node, upgrade, "a rollout has not finished");
+                self.drop_upgrade_request(node, upgrade, "a rollout has not finished");
                 return Stage::Idle;
             }
             (Converting, _) => match conversion {
@@ -193,19 +193,19 @@ impl World {
                 self.control_new_cluster(upgrade);
                 self.tasks(node).pooler.new_cluster_serves = Some(upgrade.new_turn);
                 return match order {
-                    Some(UpgradeOrder::Rollback) => Stage::Pausing(RollingBack, basis),
+                    Some(UpgradeRequest::Rollback) => Stage::Pausing(RollingBack, basis),
                     _ => Stage::Idle,
                 };
             }
             (RollingBack, _) if !in_place => Switched,
             (Aborting, _) => {
                 let (id, epoch) = (upgrade.id.clone(), state.epoch);
-                self.propose_upgrade(node, UpgradeAct::Gone { id, epoch });
+                self.propose_upgrade(node, UpgradeCommand::Gone { id, epoch });
                 return Stage::Idle;
             }
             _ => return Stage::Idle,
         };
-        self.reach(node, upgrade, basis, next);
+        self.propose_phase(node, upgrade, basis, next);
         Stage::Idle
     }
 
@@ -222,11 +222,11 @@ impl World {
 
     /// Sets whether the new cluster accepts clients. An outdated request is ignored.
     fn control_new_cluster(&mut self, upgrade: &Upgrade) {
-        let (wanted, cluster) = (upgrade.new_side(), self.new_cluster(upgrade));
+        let (wanted, cluster) = (upgrade.new_cluster_admission(), self.new_cluster(upgrade));
         if wanted.turn > cluster.turn {
             cluster.turn = wanted.turn;
             cluster.serves = wanted.refused.is_none();
-            self.tally.count("an upgrade moved clients");
+            self.coverage.count("an upgrade moved clients");
         }
     }
 
@@ -237,12 +237,12 @@ impl World {
         if now - since >= state.settings.timing.promise_ms * MS && !upgrade.ended.contains(&id(node)) {
             self.new_cluster(upgrade).stopped.insert(id(node));
             let (id, node_id) = (upgrade.id.clone(), id(node));
-            self.propose_upgrade(node, UpgradeAct::Ended { id, node: node_id });
+            self.propose_upgrade(node, UpgradeCommand::Ended { id, node: node_id });
         }
     }
 
     pub fn new_cluster_serves(&self) -> bool {
         let cluster = &self.effects.new_cluster;
-        cluster.serves && !self.raft.newest().voters.majority(&cluster.stopped)
+        cluster.serves && !self.raft.newest().voters.is_majority(&cluster.stopped)
     }
 }

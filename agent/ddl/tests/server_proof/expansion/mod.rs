@@ -1,22 +1,22 @@
 //! Tests expand and contract on real servers. The fixture runs the steps as a rollout would, without a cluster.
 
-mod meanings;
+mod semantics;
 mod partitions;
 mod prepared;
-mod refusals;
+mod validation_errors;
 mod side_by_side;
-mod way_back;
+mod rollback;
 
 use super::server::{Server, rows};
 use ddl::expand::{
-    Change, Contraction, Expansion, FACTS_SQL, Facts, Keep, Permits, VERSIONS_SQL, Version, changes,
-    contract, steps, survey,
+    Change, Contraction, Expansion, FACTS_SQL, Facts, Keep, Overrides, VERSIONS_SQL, Version, changes,
+    contract, steps, validate_change,
 };
 use ddl::plan::{Class, Step};
 use tokio_postgres::Client;
 
 /// The version table, as the agent creates it.
-const LEDGER: &str = "
+const VERSIONS_TABLE_SQL: &str = "
 CREATE SCHEMA pgctl;
 CREATE TABLE pgctl.versions (version text PRIMARY KEY, state text NOT NULL, expansion jsonb NOT NULL,
     begun timestamptz NOT NULL DEFAULT clock_timestamp(), changed timestamptz NOT NULL DEFAULT clock_timestamp());
@@ -24,15 +24,15 @@ GRANT USAGE ON SCHEMA pgctl TO app; GRANT SELECT, INSERT, UPDATE, DELETE ON pgct
 ";
 
 /// A clean database whose schema belongs to an unprivileged role, as in a real rollout.
-pub struct Stage {
+pub struct Fixture {
     /// A superuser's session.
     pub admin: Client,
     /// A session with the rollout role.
     pub worker: Client,
 }
 
-impl Stage {
-    pub async fn set(server: &Server, setup: &str) -> Stage {
+impl Fixture {
+    pub async fn new(server: &Server, setup: &str) -> Fixture {
         let admin = server.connect().await.expect("a connection");
         admin
             .batch_execute(
@@ -47,15 +47,15 @@ impl Stage {
             .batch_execute("ALTER SCHEMA public OWNER TO app; GRANT USAGE ON SCHEMA public TO program")
             .await
             .expect("rights");
-        admin.batch_execute(LEDGER).await.expect("a ledger");
+        admin.batch_execute(VERSIONS_TABLE_SQL).await.expect("a ledger");
         let worker = server.connect().await.expect("a connection");
         worker.batch_execute("SET ROLE app").await.expect("a role");
         worker.batch_execute(setup).await.expect("the setup runs");
-        Stage { admin, worker }
+        Fixture { admin, worker }
     }
 
-    pub async fn one(&self, sql: &str) -> String {
-        one(&self.admin, sql).await
+    pub async fn query_value(&self, sql: &str) -> String {
+        query_value(&self.admin, sql).await
     }
 
     pub async fn facts(&self, tables: &[String]) -> Facts {
@@ -65,7 +65,7 @@ impl Stage {
             .replace(":tables", &format!("ARRAY[{}]::text[]", names.join(", ")));
         // Use the agent's search path, so that names are schema-qualified.
         let answer = format!("SET search_path = pg_catalog; {sql}; ");
-        let text = one(&self.admin, &answer).await;
+        let text = query_value(&self.admin, &answer).await;
         self.admin
             .batch_execute("RESET search_path")
             .await
@@ -74,25 +74,25 @@ impl Stage {
     }
 
     pub async fn versions(&self) -> Vec<Version> {
-        let text = self.one(VERSIONS_SQL).await;
+        let text = self.query_value(VERSIONS_SQL).await;
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
-    pub async fn survey(
+    pub async fn validate(
         &self,
         version: &str,
         script: &str,
-        permits: Permits,
+        overrides: Overrides,
     ) -> Result<Expansion, Vec<String>> {
         let change: Change = changes(&[("change.sql".to_owned(), script.to_owned())])?;
         let tables: Vec<String> = change.tables.keys().map(ToString::to_string).collect();
         let (facts, versions) = (self.facts(&tables).await, self.versions().await);
-        survey(version, &change, &facts, &versions, permits).map(|survey| survey.expansion)
+        validate_change(version, &change, &facts, &versions, overrides).map(|survey| survey.expansion)
     }
 
     pub async fn plan(&self, script: &str) -> Vec<Step> {
-        let expansion = self.survey("app_v2", script, Permits::default()).await;
-        let expansion = expansion.unwrap_or_else(|refusals| panic!("refused: {refusals:?}"));
+        let expansion = self.validate("app_v2", script, Overrides::default()).await;
+        let expansion = expansion.unwrap_or_else(|errors| panic!("refused: {errors:?}"));
         steps(&expansion).expect("steps")
     }
 
@@ -162,7 +162,7 @@ impl Stage {
 
     /// Returns a text snapshot of the columns, indexes, constraints, triggers, schemas, versions and sequences.
     pub async fn schema(&self) -> String {
-        self.one(
+        self.query_value(
             "SELECT string_agg(line, chr(10) ORDER BY line) FROM (\
              SELECT format('column %s.%s %s %s %s', a.attrelid::regclass, a.attname, format_type(a.atttypid, a.atttypmod), a.attnotnull, \
                pg_get_expr(d.adbin, d.adrelid)) AS line FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid \
@@ -182,7 +182,7 @@ impl Stage {
 }
 
 /// Returns the first column of the last row.
-pub async fn one(client: &Client, sql: &str) -> String {
+pub async fn query_value(client: &Client, sql: &str) -> String {
     let found = rows(client, sql)
         .await
         .unwrap_or_else(|error| panic!("{sql}: {error:?}"));
@@ -194,7 +194,7 @@ pub async fn one(client: &Client, sql: &str) -> String {
 }
 
 /// Returns the server's error message.
-pub fn said(error: &tokio_postgres::Error) -> String {
+pub fn error_message(error: &tokio_postgres::Error) -> String {
     error
         .as_db_error()
         .map_or_else(|| error.to_string(), |error| error.message().to_owned())

@@ -1,7 +1,7 @@
 //! Tests expansion of partitioned tables, including partitions that are created during the rollout.
 
 use super::super::on_each_version;
-use super::{Stage, one, said};
+use super::{Fixture, query_value, error_message};
 use ddl::expand::Keep;
 use ddl::plan::{Class, Step};
 
@@ -30,30 +30,30 @@ ALTER TABLE parts ALTER COLUMN amount TYPE int USING round(amount)::int, ALTER C
 ALTER TABLE parts RENAME COLUMN note TO remark;
 ";
 
-async fn row(stage: &Stage, id: u32) -> String {
+async fn row(fixture: &Fixture, id: u32) -> String {
     let sql = format!("SELECT format('%s %s %s', day, amount, pgctl_new_amount) FROM parts WHERE id = {id}");
-    stage.one(&sql).await
+    fixture.query_value(&sql).await
 }
 
 #[test]
-fn a_partitioned_table_is_changed_with_its_partitions_and_rows_move_between_them() {
+fn expands_partitioned_table_with_row_movement() {
     on_each_version(async |server| {
-        let stage = Stage::set(&server, SETUP).await;
+        let fixture = Fixture::new(&server, SETUP).await;
         let indexes = "SELECT string_agg(format('%s %s %s', c.relname, i.indisvalid, pg_get_indexdef(c.oid) LIKE '%ONLY%'), ', ' \
                        ORDER BY c.relname) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid WHERE i.indrelid IN \
                        (SELECT relid FROM pg_partition_tree('parts'))";
-        let before = stage.one(indexes).await;
-        let plan = stage.plan(CHANGE).await;
-        stage
+        let before = fixture.query_value(indexes).await;
+        let plan = fixture.plan(CHANGE).await;
+        fixture
             .run(&plan)
             .await
-            .unwrap_or_else(|error| panic!("{}", said(&error)));
+            .unwrap_or_else(|error| panic!("{}", error_message(&error)));
         let invalid = "SELECT count(*) FROM pg_index WHERE NOT indisvalid";
-        assert_eq!(stage.one(invalid).await, "0");
+        assert_eq!(fixture.query_value(invalid).await, "0");
 
         // Both versions update rows and move them between partitions, with values that only the old type can represent.
-        let program = server.connect().await.expect("a connection");
-        program.batch_execute("SET ROLE program").await.expect("a role");
+        let app = server.connect().await.expect("a connection");
+        app.batch_execute("SET ROLE program").await.expect("a role");
         for (id, sql, expected) in [
             (3, "UPDATE parts SET amount = 5.4 WHERE id = 3", "1 5.40 5"),
             (3, "UPDATE parts SET day = 3 WHERE id = 3", "3 5.40 5"),
@@ -84,19 +84,19 @@ fn a_partitioned_table_is_changed_with_its_partitions_and_rows_move_between_them
                 "3 0.00 0",
             ),
         ] {
-            program
+            app
                 .batch_execute(sql)
                 .await
-                .unwrap_or_else(|error| panic!("{sql}: {}", said(&error)));
-            assert_eq!(row(&stage, id).await, expected, "{sql}");
+                .unwrap_or_else(|error| panic!("{sql}: {}", error_message(&error)));
+            assert_eq!(row(&fixture, id).await, expected, "{sql}");
         }
         // A partition created after the expansion, written to directly and in replica mode, like a subscription.
-        stage
+        fixture
             .worker
             .batch_execute("CREATE TABLE parts_4 PARTITION OF parts FOR VALUES IN (4)")
             .await
             .expect("a partition");
-        stage
+        fixture
             .admin
             .batch_execute(
                 "SET session_replication_role = replica; INSERT INTO parts_4 (day, id, amount) VALUES (4, 903, 1.7); \
@@ -104,28 +104,28 @@ fn a_partitioned_table_is_changed_with_its_partitions_and_rows_move_between_them
             )
             .await
             .expect("rows");
-        assert_eq!(row(&stage, 903).await, "4 1.70 2");
-        assert_eq!(row(&stage, 904).await, "1 1.70 2");
+        assert_eq!(row(&fixture, 903).await, "4 1.70 2");
+        assert_eq!(row(&fixture, 904).await, "1 1.70 2");
         let differ = "SELECT count(*) FROM parts WHERE pgctl_new_amount IS DISTINCT FROM round(amount)";
-        assert_eq!(stage.one(differ).await, "0", "the versions differ");
+        assert_eq!(fixture.query_value(differ).await, "0", "the versions differ");
 
         // A reader that names a partition directly also counts as usage.
-        let early = stage.contraction(Keep::New, Some(1)).await.expect("steps");
+        let early = fixture.contraction(Keep::New, Some(1)).await.expect("steps");
         tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
         let reader = server.connect().await.expect("a connection");
         reader
             .batch_execute("BEGIN; SELECT count(*) FROM parts_2_low")
             .await
             .expect("a reader");
-        let refused = stage.run(&early).await.expect_err("it is in use");
-        assert!(said(&refused).contains("parts_2_low"), "{}", said(&refused));
+        let refused = fixture.run(&early).await.expect_err("it is in use");
+        assert!(error_message(&refused).contains("parts_2_low"), "{}", error_message(&refused));
         reader.batch_execute("COMMIT").await.expect("a reader");
 
-        let contraction = stage.contraction(Keep::New, None).await.expect("steps");
-        stage
+        let contraction = fixture.contraction(Keep::New, None).await.expect("steps");
+        fixture
             .run(&contraction)
             .await
-            .unwrap_or_else(|error| panic!("{}", said(&error)));
+            .unwrap_or_else(|error| panic!("{}", error_message(&error)));
         for (sql, expected) in [
             (
                 "SELECT string_agg(DISTINCT format('%s %s %s', attname, format_type(atttypid, atttypmod), attnotnull), ', ') \
@@ -147,129 +147,129 @@ fn a_partitioned_table_is_changed_with_its_partitions_and_rows_move_between_them
                 "0",
             ),
         ] {
-            assert_eq!(stage.one(sql).await, expected, "{sql}");
+            assert_eq!(fixture.query_value(sql).await, expected, "{sql}");
         }
-        stage
+        fixture
             .admin
             .batch_execute("DROP TABLE parts_4")
             .await
             .expect("it goes");
-        assert_eq!(stage.one(indexes).await, before, "the indexes");
-        let seen = one(&program, "SELECT amount FROM app_v2.parts WHERE id = 900").await;
+        assert_eq!(fixture.query_value(indexes).await, before, "the indexes");
+        let seen = query_value(&app, "SELECT amount FROM app_v2.parts WHERE id = 900").await;
         assert_eq!(seen, "8", "the views are still there");
     });
 }
 
 #[test]
-fn a_version_of_a_partitioned_table_that_is_aborted_behind_any_step_leaves_nothing() {
+fn abort_after_any_step_restores_partitioned_table() {
     on_each_version(async |server| {
-        let stage = Stage::set(&server, SETUP).await;
-        let (schema, count) = (stage.schema().await, stage.plan(CHANGE).await.len());
+        let fixture = Fixture::new(&server, SETUP).await;
+        let (schema, count) = (fixture.schema().await, fixture.plan(CHANGE).await.len());
         for done in 0..=count {
-            let stage = Stage::set(&server, SETUP).await;
-            let plan = stage.plan(CHANGE).await;
-            stage
+            let fixture = Fixture::new(&server, SETUP).await;
+            let plan = fixture.plan(CHANGE).await;
+            fixture
                 .run(&plan[..done])
                 .await
-                .unwrap_or_else(|error| panic!("{}", said(&error)));
-            stage
+                .unwrap_or_else(|error| panic!("{}", error_message(&error)));
+            fixture
                 .undo(&plan[..done])
                 .await
-                .unwrap_or_else(|error| panic!("after step {done}: {}", said(&error)));
-            assert_eq!(stage.schema().await, schema, "after {done} steps");
+                .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
+            assert_eq!(fixture.schema().await, schema, "after {done} steps");
         }
-        stage.run(&stage.plan(CHANGE).await).await.expect("it opens");
-        stage
+        fixture.run(&fixture.plan(CHANGE).await).await.expect("it opens");
+        fixture
             .worker
             .batch_execute("CREATE INDEX own ON parts_1 (amount)")
             .await
             .expect("an index");
-        let refused = stage
+        let refused = fixture
             .contraction(Keep::New, None)
             .await
             .expect_err("the index would be lost");
         assert!(refused.join(" ").contains("the index own"), "{refused:?}");
-        let back = stage.contraction(Keep::Old, Some(1)).await.expect("rollback steps");
-        stage
-            .run(&back)
+        let rollback = fixture.contraction(Keep::Old, Some(1)).await.expect("rollback steps");
+        fixture
+            .run(&rollback)
             .await
-            .unwrap_or_else(|error| panic!("{}", said(&error)));
-        stage
+            .unwrap_or_else(|error| panic!("{}", error_message(&error)));
+        fixture
             .worker
             .batch_execute("DROP INDEX own")
             .await
             .expect("it goes");
-        assert_eq!(stage.schema().await, schema, "the schema after the rollback");
+        assert_eq!(fixture.schema().await, schema, "the schema after the rollback");
     });
 }
 
 /// Runs steps as a rollout does, skipping index builds on partitions that no longer exist.
-async fn run_what_is_there(stage: &Stage, steps: &[Step]) {
+async fn run_skipping_missing_partitions(fixture: &Fixture, steps: &[Step]) {
     for step in steps {
         if let Class::CreateIndex {
             table,
             if_exists: true,
             ..
         } = &step.class
-            && stage.one(&format!("SELECT to_regclass('{table}') IS NULL")).await == "t"
+            && fixture.query_value(&format!("SELECT to_regclass('{table}') IS NULL")).await == "t"
         {
             continue;
         }
-        stage
+        fixture
             .step(step)
             .await
-            .unwrap_or_else(|error| panic!("{step:?}: {}", said(&error)));
+            .unwrap_or_else(|error| panic!("{step:?}: {}", error_message(&error)));
     }
 }
 
 #[test]
-fn partitions_that_come_and_go_while_a_version_is_being_opened_leave_no_index_without_a_part() {
+fn partition_changes_during_expansion_leave_indexes_valid() {
     on_each_version(async |server| {
-        let made = "CREATE TABLE parts_4 PARTITION OF parts FOR VALUES IN (4)";
-        let stage = Stage::set(&server, SETUP).await;
-        let plan = stage.plan(CHANGE).await;
-        stage.worker.batch_execute(made).await.expect("a partition");
-        stage.step(&plan[0]).await.expect("the version is known");
-        let refused = stage.step(&plan[1]).await.expect_err("it is not as planned");
-        assert!(said(&refused).contains("expand again"), "{}", said(&refused));
+        let create_partition = "CREATE TABLE parts_4 PARTITION OF parts FOR VALUES IN (4)";
+        let fixture = Fixture::new(&server, SETUP).await;
+        let plan = fixture.plan(CHANGE).await;
+        fixture.worker.batch_execute(create_partition).await.expect("a partition");
+        fixture.step(&plan[0]).await.expect("the version is known");
+        let refused = fixture.step(&plan[1]).await.expect_err("it is not as planned");
+        assert!(error_message(&refused).contains("expand again"), "{}", error_message(&refused));
 
-        let stage = Stage::set(&server, SETUP).await;
-        let plan = stage.plan(CHANGE).await;
-        run_what_is_there(&stage, &plan[..3]).await;
-        stage.worker.batch_execute(made).await.expect("a partition");
-        stage
+        let fixture = Fixture::new(&server, SETUP).await;
+        let plan = fixture.plan(CHANGE).await;
+        run_skipping_missing_partitions(&fixture, &plan[..3]).await;
+        fixture.worker.batch_execute(create_partition).await.expect("a partition");
+        fixture
             .worker
             .batch_execute("DROP TABLE parts_1; ALTER TABLE parts_2 DETACH PARTITION parts_2_low")
             .await
             .expect("they go");
-        run_what_is_there(&stage, &plan[3..]).await;
+        run_skipping_missing_partitions(&fixture, &plan[3..]).await;
         assert_eq!(
-            stage
-                .one("SELECT count(*) FROM pg_index WHERE NOT indisvalid")
+            fixture
+                .query_value("SELECT count(*) FROM pg_index WHERE NOT indisvalid")
                 .await,
             "0"
         );
-        let contraction = stage.contraction(Keep::New, None).await.expect("steps");
-        stage
+        let contraction = fixture.contraction(Keep::New, None).await.expect("steps");
+        fixture
             .run(&contraction)
             .await
-            .unwrap_or_else(|error| panic!("{}", said(&error)));
+            .unwrap_or_else(|error| panic!("{}", error_message(&error)));
 
         // If a partitioned index is incomplete for any other reason, the version must not open.
-        let stage = Stage::set(&server, SETUP).await;
-        let plan = stage.plan(CHANGE).await;
-        let left_out = plan
+        let fixture = Fixture::new(&server, SETUP).await;
+        let plan = fixture.plan(CHANGE).await;
+        let skipped = plan
             .iter()
             .position(|step| matches!(step.class, Class::CreateIndex { .. }))
             .expect("an index");
         let mut refused = None;
-        for (number, step) in plan.iter().enumerate().filter(|(number, _)| *number != left_out) {
-            if let Err(error) = stage.step(step).await {
-                refused = Some((number, said(&error)));
+        for (number, step) in plan.iter().enumerate().filter(|(number, _)| *number != skipped) {
+            if let Err(error) = fixture.step(step).await {
+                refused = Some((number, error_message(&error)));
                 break;
             }
         }
         let (number, why) = refused.expect("it does not open");
-        assert!(number > left_out && why.contains("janitor"), "{why}");
+        assert!(number > skipped && why.contains("janitor"), "{why}");
     });
 }

@@ -2,34 +2,34 @@
 
 use super::super::on_each_version;
 use super::side_by_side::{CHANGE, SETUP};
-use super::{Stage, said};
+use super::{Fixture, error_message};
 use ddl::expand::Keep;
 use tokio_postgres::Client;
 
 /// The error after any ADD COLUMN, when a prepared statement's result columns change.
 const CHANGED: &str = "cached plan must not change result type";
 
-async fn works(client: &Client, names: &[&str]) {
+async fn assert_executes(client: &Client, names: &[&str]) {
     for name in names {
         client
             .simple_query(&format!("EXECUTE {name}"))
             .await
-            .unwrap_or_else(|error| panic!("{name}: {}", said(&error)));
+            .unwrap_or_else(|error| panic!("{name}: {}", error_message(&error)));
     }
 }
 
-async fn fails(client: &Client, name: &str) {
+async fn assert_result_type_changed(client: &Client, name: &str) {
     let error = client
         .simple_query(&format!("EXECUTE {name}"))
         .await
         .expect_err("its result has changed");
-    assert_eq!(said(&error), CHANGED, "{name}");
+    assert_eq!(error_message(&error), CHANGED, "{name}");
 }
 
 #[test]
-fn prepared_statements_outlive_both_ends_of_a_version_but_for_stars_on_the_tables() {
+fn prepared_statements_survive_except_select_star_on_tables() {
     on_each_version(async |server| {
-        let stage = Stage::set(&server, SETUP).await;
+        let fixture = Fixture::new(&server, SETUP).await;
         let old = server.connect().await.expect("a connection");
         old.batch_execute(
             "SET ROLE program; PREPARE named AS SELECT id, amount, note FROM orders WHERE id = 1; \
@@ -38,10 +38,10 @@ fn prepared_statements_outlive_both_ends_of_a_version_but_for_stars_on_the_table
         )
         .await
         .expect("statements");
-        works(&old, &["named", "written", "star"]).await;
-        stage.run(&stage.plan(CHANGE).await).await.expect("it opens");
-        works(&old, &["named", "written"]).await;
-        fails(&old, "star").await;
+        assert_executes(&old, &["named", "written", "star"]).await;
+        fixture.run(&fixture.plan(CHANGE).await).await.expect("it opens");
+        assert_executes(&old, &["named", "written"]).await;
+        assert_result_type_changed(&old, "star").await;
 
         let new = server.connect().await.expect("a connection");
         new.batch_execute(
@@ -53,17 +53,17 @@ fn prepared_statements_outlive_both_ends_of_a_version_but_for_stars_on_the_table
         )
         .await
         .expect("statements");
-        works(&new, &["named", "written", "changed", "star"]).await;
-        let contraction = stage.contraction(Keep::New, None).await.expect("steps");
-        stage.run(&contraction).await.expect("it is contracted");
-        works(&new, &["named", "written", "changed", "star"]).await;
+        assert_executes(&new, &["named", "written", "changed", "star"]).await;
+        let contraction = fixture.contraction(Keep::New, None).await.expect("steps");
+        fixture.run(&contraction).await.expect("it is contracted");
+        assert_executes(&new, &["named", "written", "changed", "star"]).await;
         // The old application should be gone by now. If it is still running, it gets an error.
-        fails(&old, "written").await;
-        stage
-            .run(&stage.contraction(Keep::Tables, None).await.expect("steps"))
+        assert_result_type_changed(&old, "written").await;
+        fixture
+            .run(&fixture.contraction(Keep::Tables, None).await.expect("steps"))
             .await
             .expect("the views go");
-        works(&new, &["named", "changed"]).await;
-        fails(&new, "star").await;
+        assert_executes(&new, &["named", "changed"]).await;
+        assert_result_type_changed(&new, "star").await;
     });
 }

@@ -2,7 +2,7 @@
 //! after it is contracted.
 
 use super::super::on_each_version;
-use super::{Stage, one, said};
+use super::{Fixture, query_value, error_message};
 use ddl::expand::{Keep, State};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,15 +35,15 @@ ALTER TABLE orders RENAME COLUMN note TO remark;
 /// Simulates a transaction pooler: each transaction gets any free connection.
 struct Pool {
     free: Mutex<mpsc::UnboundedReceiver<Client>>,
-    back: mpsc::UnboundedSender<Client>,
+    release: mpsc::UnboundedSender<Client>,
 }
 
 impl Pool {
     async fn transaction(&self, sql: &str) -> String {
         let client = self.free.lock().await.recv().await.expect("a connection");
         let answer = client.simple_query(&format!("BEGIN; {sql}; COMMIT")).await;
-        let answer = answer.unwrap_or_else(|error| panic!("{sql}: {}", said(&error)));
-        self.back
+        let answer = answer.unwrap_or_else(|error| panic!("{sql}: {}", error_message(&error)));
+        self.release
             .send(client)
             .unwrap_or_else(|_| panic!("the pool is there"));
         let value = answer.iter().rev().find_map(|message| match message {
@@ -55,15 +55,15 @@ impl Pool {
 }
 
 /// An application that uses either the old or the new version.
-struct Program {
+struct Application {
     new: bool,
     pool: Arc<Pool>,
     stop: Arc<AtomicBool>,
     transactions: Arc<AtomicU64>,
 }
 
-impl Program {
-    fn path(&self) -> &'static str {
+impl Application {
+    fn search_path_sql(&self) -> &'static str {
         if self.new {
             "SET LOCAL search_path = app_v2, public; "
         } else {
@@ -72,7 +72,7 @@ impl Program {
     }
 
     /// Formats an amount in this version's unit.
-    fn sum(&self, cents: u64) -> String {
+    fn format_amount(&self, cents: u64) -> String {
         if self.new {
             format!("{}.{:02}", cents / 100, cents % 100)
         } else {
@@ -81,7 +81,7 @@ impl Program {
     }
 
     async fn transaction(&self, sql: &str) -> String {
-        let answer = self.pool.transaction(&format!("{}{sql}", self.path())).await;
+        let answer = self.pool.transaction(&format!("{}{sql}", self.search_path_sql())).await;
         self.transactions.fetch_add(1, Ordering::Relaxed);
         answer
     }
@@ -90,7 +90,7 @@ impl Program {
     /// row.
     async fn work(self) -> (BTreeMap<u64, (u64, String)>, u64) {
         let note = if self.new { "remark" } else { "note" };
-        let mut own: BTreeMap<u64, (u64, String)> = BTreeMap::new();
+        let mut own_rows: BTreeMap<u64, (u64, String)> = BTreeMap::new();
         let mut round = 0;
         while !self.stop.load(Ordering::Relaxed) {
             round += 1;
@@ -98,11 +98,11 @@ impl Program {
             let insert = format!(
                 "INSERT INTO orders (customer, amount, {note}) VALUES ({}, {}, 'r{round}') RETURNING id",
                 1 + round % 10,
-                self.sum(cents)
+                self.format_amount(cents)
             );
             let id: u64 = self.transaction(&insert).await.parse().expect("an id");
-            own.insert(id, (cents, format!("r{round}")));
-            let (chosen, row) = own
+            own_rows.insert(id, (cents, format!("r{round}")));
+            let (chosen, row) = own_rows
                 .iter_mut()
                 .nth(usize::try_from(round * 7).expect("small") % usize::try_from(round).expect("small"))
                 .expect("a row");
@@ -110,38 +110,38 @@ impl Program {
             row.1.push('x');
             let update = format!(
                 "UPDATE orders SET amount = amount + {}, {note} = {note} || 'x' WHERE id = {chosen} RETURNING amount",
-                self.sum(7)
+                self.format_amount(7)
             );
-            assert_eq!(self.transaction(&update).await, self.sum(row.0), "row {chosen}");
+            assert_eq!(self.transaction(&update).await, self.format_amount(row.0), "row {chosen}");
             row.0 += 100;
             let upsert = format!(
                 "INSERT INTO orders (id, customer, amount) VALUES ({chosen}, 1, {}) ON CONFLICT (id) DO UPDATE SET amount = \
                  excluded.amount",
-                self.sum(row.0)
+                self.format_amount(row.0)
             );
             self.transaction(&upsert).await;
             let all = format!(
                 "UPDATE orders SET amount = amount + {} WHERE id = 1",
-                self.sum(100)
+                self.format_amount(100)
             );
             self.transaction(&all).await;
         }
-        (own, round)
+        (own_rows, round)
     }
 }
 
 async fn until(what: &str, done: impl Fn() -> bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < Duration::from_secs(120), "{what}");
+        assert!(started.elapsed() < Duration::from_secs(120), "{what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[test]
-fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
+fn concurrent_old_and_new_applications_lose_no_writes() {
     on_each_version(async |server| {
-        let stage = Stage::set(&server, SETUP).await;
+        let fixture = Fixture::new(&server, SETUP).await;
         let (back, free) = mpsc::unbounded_channel();
         for _ in 0..3 {
             let client = server.connect().await.expect("a connection");
@@ -150,26 +150,26 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
         }
         let pool = Arc::new(Pool {
             free: Mutex::new(free),
-            back,
+            release: back,
         });
         let begin = |new: bool| {
             let (stop, transactions) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-            let program = Program {
+            let application = Application {
                 new,
                 pool: Arc::clone(&pool),
                 stop: Arc::clone(&stop),
                 transactions: Arc::clone(&transactions),
             };
-            (tokio::spawn(program.work()), stop, transactions)
+            (tokio::spawn(application.work()), stop, transactions)
         };
         let (old, stop_old, by_old) = begin(false);
         until("the old program works", || by_old.load(Ordering::Relaxed) > 20).await;
-        let plan = stage.plan(CHANGE).await;
+        let plan = fixture.plan(CHANGE).await;
         for step in &plan {
-            stage
+            fixture
                 .step(step)
                 .await
-                .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, said(&error)));
+                .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
             let before = by_old.load(Ordering::Relaxed);
             until("the old program goes on", || {
                 by_old.load(Ordering::Relaxed) > before + 8
@@ -184,12 +184,12 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
         .await;
         let differ = "SELECT count(*) FROM orders WHERE amount IS DISTINCT FROM round(pgctl_new_amount * 100) \
                       OR id <> pgctl_new_id OR customer <> pgctl_new_customer";
-        assert_eq!(stage.one(differ).await, "0", "the versions differ");
+        assert_eq!(fixture.query_value(differ).await, "0", "the versions differ");
 
         // Use of the old version is detected, first from its writes and then from a read-only session.
-        let early = stage.contraction(Keep::New, Some(2)).await.expect("steps");
-        let refused = stage.run(&early).await.expect_err("it is in use");
-        assert!(said(&refused).contains("old version"), "{}", said(&refused));
+        let early = fixture.contraction(Keep::New, Some(2)).await.expect("steps");
+        let refused = fixture.run(&early).await.expect_err("it is in use");
+        assert!(error_message(&refused).contains("old version"), "{}", error_message(&refused));
         stop_old.store(true, Ordering::Relaxed);
         let (old_rows, old_rounds) = old.await.expect("the old program");
         tokio::time::sleep(Duration::from_millis(3_500)).await;
@@ -198,20 +198,20 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
             .batch_execute("BEGIN; SELECT count(*) FROM orders")
             .await
             .expect("a reader");
-        let refused = stage.run(&early).await.expect_err("it is in use");
+        let refused = fixture.run(&early).await.expect_err("it is in use");
         assert!(
-            said(&refused).contains("uses public.orders"),
+            error_message(&refused).contains("uses public.orders"),
             "{}",
-            said(&refused)
+            error_message(&refused)
         );
         reader.batch_execute("COMMIT").await.expect("a reader");
 
-        let contraction = stage.contraction(Keep::New, Some(2)).await.expect("steps");
+        let contraction = fixture.contraction(Keep::New, Some(2)).await.expect("steps");
         for step in &contraction {
-            stage
+            fixture
                 .step(step)
                 .await
-                .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, said(&error)));
+                .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
         }
         let before = by_new.load(Ordering::Relaxed);
         until("the new program goes on", || {
@@ -221,10 +221,10 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
         stop_new.store(true, Ordering::Relaxed);
         let (new_rows, new_rounds) = new.await.expect("the new program");
 
-        assert_eq!(stage.versions().await[0].state, State::Contracted);
+        assert_eq!(fixture.versions().await[0].state, State::Contracted);
         for (id, (cents, note)) in old_rows.iter().chain(&new_rows) {
-            let row = one(
-                &stage.admin,
+            let row = query_value(
+                &fixture.admin,
                 &format!(
                     "SELECT format('%s %s', round(amount * 100), remark) FROM public.orders WHERE id = {id}"
                 ),
@@ -232,20 +232,20 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
             .await;
             assert_eq!(row, format!("{cents} {note}"), "row {id}");
         }
-        let all = stage
-            .one("SELECT round(amount)::text FROM public.orders WHERE id = 1")
+        let all = fixture
+            .query_value("SELECT round(amount)::text FROM public.orders WHERE id = 1")
             .await;
         assert_eq!(all, (old_rounds + new_rounds).to_string(), "additions to one row");
         let untouched = "SELECT count(*) FROM orders WHERE id BETWEEN 2 AND 1500 AND amount <> id / 100.0";
-        assert_eq!(stage.one(untouched).await, "0", "rows that were never updated");
-        as_if_made_so(&stage).await;
-        stage
-            .run(&stage.contraction(Keep::Tables, None).await.expect("steps"))
+        assert_eq!(fixture.query_value(untouched).await, "0", "rows that were never updated");
+        assert_final_schema(&fixture).await;
+        fixture
+            .run(&fixture.contraction(Keep::Tables, None).await.expect("steps"))
             .await
             .expect("the views go");
         assert_eq!(
-            stage
-                .one("SELECT count(*) FROM pg_namespace WHERE nspname = 'app_v2'")
+            fixture
+                .query_value("SELECT count(*) FROM pg_namespace WHERE nspname = 'app_v2'")
                 .await,
             "0"
         );
@@ -253,7 +253,7 @@ fn no_write_of_either_program_is_lost_and_each_sees_the_other_s() {
 }
 
 /// Asserts that the tables look as if they had been created with the new schema.
-async fn as_if_made_so(stage: &Stage) {
+async fn assert_final_schema(fixture: &Fixture) {
     for (sql, expected) in [
         (
             "SELECT string_agg(format('%s %s', attname, format_type(atttypid, atttypmod)), ', ' ORDER BY attname) FROM pg_attribute \
@@ -296,6 +296,6 @@ async fn as_if_made_so(stage: &Stage) {
             "0",
         ),
     ] {
-        assert_eq!(stage.one(sql).await, expected, "{sql}");
+        assert_eq!(fixture.query_value(sql).await, expected, "{sql}");
     }
 }

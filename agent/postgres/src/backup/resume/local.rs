@@ -3,7 +3,7 @@
 use super::CHUNK;
 use super::source::Entry;
 use crate::PgError;
-use crate::data_directory::tablespaces::spaces;
+use crate::data_directory::tablespaces::list_tablespaces;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 pub(super) const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
-pub(super) struct Local {
+pub(super) struct LocalCopy {
     root: PathBuf,
     old: Option<OldData>,
 }
@@ -75,23 +75,23 @@ fn open_for_writing(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-impl Local {
-    pub fn new(root: &Path, old: Option<OldData>) -> Local {
-        Local {
+impl LocalCopy {
+    pub fn new(root: &Path, old: Option<OldData>) -> LocalCopy {
+        LocalCopy {
             root: root.to_owned(),
             old,
         }
     }
 
-    async fn at<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         action: &'static str,
         path: impl AsRef<Path>,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, PgError> {
         let path = self.root.join(path);
-        let own = path.clone();
-        let result = tokio::task::spawn_blocking(move || os_account::scope(|| work(&own))).await;
+        let task_path = path.clone();
+        let result = tokio::task::spawn_blocking(move || os_account::scope(|| work(&task_path))).await;
         result
             .unwrap_or_else(|error| Err(io::Error::other(error)))
             .map_err(PgError::file(action, &path))
@@ -100,7 +100,7 @@ impl Local {
     /// Leaves only `entries` in `directory`, and creates those that are directories.
     pub async fn mirror(&self, directory: String, entries: Vec<Entry>) -> Result<(), PgError> {
         let keeps_links = directory == "pg_tblspc";
-        self.at("update directory", directory, move |path| {
+        self.run_blocking("update directory", directory, move |path| {
             let wanted: BTreeMap<&str, bool> =
                 entries.iter().map(|it| (it.name(), it.is_directory)).collect();
             for found in fs::read_dir(path)? {
@@ -126,11 +126,11 @@ impl Local {
     /// The chunk at `offset` of the copy, or else of the old data directory.
     pub async fn read(&self, path: &str, offset: u64) -> Result<Option<LocalChunk>, PgError> {
         let old = self.old.as_ref().map(|old| old.locate(path));
-        self.at("read", path, move |path| {
-            let own = read_chunk(path, offset)?;
-            let is_old = own.is_none();
+        self.run_blocking("read", path, move |path| {
+            let copied = read_chunk(path, offset)?;
+            let is_old = copied.is_none();
             // The old data may have been set aside because it is unreadable.
-            let content = own.or_else(|| read_chunk(&old?, offset).ok()?);
+            let content = copied.or_else(|| read_chunk(&old?, offset).ok()?);
             Ok(content.map(|content| LocalChunk {
                 digest: Sha256::digest(&content).to_vec(),
                 content,
@@ -151,7 +151,7 @@ impl Local {
         if content.is_none() && end.is_none() {
             return Ok(());
         }
-        self.at("write", path, move |path| {
+        self.run_blocking("write", path, move |path| {
             let file = open_for_writing(path)?;
             file.write_all_at(&content.unwrap_or_default(), offset)?;
             end.map_or(Ok(()), |end| file.set_len(end))
@@ -160,7 +160,7 @@ impl Local {
     }
 
     pub async fn remove(&self, path: String) -> Result<(), PgError> {
-        self.at("remove", path, |path| match fs::remove_file(path) {
+        self.run_blocking("remove", path, |path| match fs::remove_file(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             result => result,
         })
@@ -169,7 +169,7 @@ impl Local {
 
     /// Marks a WAL file as archived, because the source archives its own WAL.
     pub async fn mark_archived(&self, name: String) -> Result<(), PgError> {
-        self.at("write", "pg_wal/archive_status", move |directory| {
+        self.run_blocking("write", "pg_wal/archive_status", move |directory| {
             create_directory(directory)?;
             open_for_writing(&directory.join(format!("{name}.done"))).map(drop)
         })
@@ -178,9 +178,9 @@ impl Local {
 
     /// Flushes the file systems of the copy and its tablespaces.
     pub async fn flush(&self) -> Result<(), PgError> {
-        let locations = spaces(&self.root)?.into_iter().map(|space| space.location);
+        let locations = list_tablespaces(&self.root)?.into_iter().map(|space| space.location);
         for location in locations.chain([self.root.clone()]).collect::<Vec<_>>() {
-            self.at("flush", location, |path| {
+            self.run_blocking("flush", location, |path| {
                 Ok(nix::unistd::syncfs(File::open(path)?)?)
             })
             .await?;

@@ -12,36 +12,36 @@ mod source;
 
 use crate::data_directory::control_file;
 use crate::data_directory::durable_file;
-use crate::data_directory::initdb::UNFINISHED;
-use crate::data_directory::tablespaces::{aside_folder, spaces};
+use crate::data_directory::initdb::STAGING_SUFFIX;
+use crate::data_directory::tablespaces::{set_aside_version_dir, list_tablespaces};
 use crate::data_directory::volumes::disk_usage;
 use crate::wal::wal_files::{parse_segment_name, segment_name};
 use crate::{Instance, PgError};
-use agent_core::pg::page::{PAGE, first_page, is_intact};
+use agent_core::pg::page::{PAGE_SIZE, first_page, is_intact};
 use agent_core::pg::{Lsn, TimelineId};
 use agent_core::view::Upstream;
 use futures::{StreamExt, stream};
-use local::{Local, OldData};
+use local::{LocalCopy, OldData};
 use source::{Checkpoint, Chunk, Entry, Source};
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-const DOING: &str = "resume the copy";
+const ACTION: &str = "resume the copy";
 /// The unit of comparison, in bytes.
 const CHUNK: u64 = 1 << 20;
 /// How many chunk requests are in flight at once.
 const IN_FLIGHT: usize = 8;
 /// With fewer bytes, starting over is as fast.
-const WORTH_RESUMING: u64 = 8 << 20;
+const MIN_RESUME_BYTES: u64 = 8 << 20;
 /// The corresponding threshold for an old data directory. It is higher, because every chunk must still be written.
-const WORTH_REUSING: u64 = 64 << 20;
+const MIN_REUSE_BYTES: u64 = 64 << 20;
 /// The source keeps a WAL segment at least until its next checkpoint has ended.
 const WAL_POLL: Duration = Duration::from_millis(500);
 
 /// Directories that a base backup contains empty.
-const EMPTIED: [&str; 8] = [
+const EMPTIED_DIRS: [&str; 8] = [
     "pg_dynshmem",
     "pg_notify",
     "pg_replslot",
@@ -52,7 +52,7 @@ const EMPTIED: [&str; 8] = [
     "pg_wal",
 ];
 /// Prefixes of the names that a base backup omits. The control file is copied last.
-const OMITTED: [&str; 10] = [
+const OMITTED_PREFIXES: [&str; 10] = [
     ".s.PGSQL.",
     "backup_label",
     "backup_manifest",
@@ -70,18 +70,18 @@ impl Instance {
     /// Returns the directory of an interrupted copy, if it has enough data to resume. `tablespaces` are the source's
     /// locations.
     pub(super) async fn interrupted_copy(&self, tablespaces: Vec<String>) -> Option<PathBuf> {
-        let measured = self.off_thread(move |instance| {
-            let place = instance.config().beside(UNFINISHED);
+        let measured = self.run_blocking(move |instance| {
+            let dir = instance.config().sibling_path(STAGING_SUFFIX);
             // A link means that the copy was being moved into place.
-            if !place.is_dir() || place.is_symlink() || place.join("pg_wal").is_symlink() {
+            if !dir.is_dir() || dir.is_symlink() || dir.join("pg_wal").is_symlink() {
                 return Ok(None);
             }
-            let mut directories = vec![place.join("base")];
+            let mut directories = vec![dir.join("base")];
             for location in &tablespaces {
-                directories.push(instance.place_tablespace(Path::new(location), true)?);
+                directories.push(instance.stage_tablespace(Path::new(location), true)?);
             }
             let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
-            Ok((bytes >= WORTH_RESUMING).then_some(place))
+            Ok((bytes >= MIN_RESUME_BYTES).then_some(dir))
         });
         // Errors are ignored here, because the full copy reports any problem with a tablespace.
         measured.await.ok().flatten()
@@ -89,25 +89,25 @@ impl Instance {
 
     /// Returns the data directory that was set aside last, unless it is too small to be worth reusing.
     pub(super) async fn reusable_data(&self) -> Option<OldData> {
-        let measured = self.off_thread(|instance| {
+        let measured = self.run_blocking(|instance| {
             let Some((root, suffix)) = instance.newest_aside() else {
                 return Ok(None);
             };
             let mut directories = vec![root.join("base")];
-            for space in spaces(&root)? {
-                directories.extend(aside_folder(&space.location, instance.major(), &suffix)?);
+            for tablespace in list_tablespaces(&root)? {
+                directories.extend(set_aside_version_dir(&tablespace.location, instance.major(), &suffix)?);
             }
             let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
-            Ok((bytes >= WORTH_REUSING).then_some(OldData { root, suffix }))
+            Ok((bytes >= MIN_REUSE_BYTES).then_some(OldData { root, suffix }))
         });
         measured.await.ok().flatten()
     }
 
-    /// Turns `place` into a durable base backup of `from`, including its WAL.
+    /// Turns `dir` into a durable base backup of `from`, including its WAL.
     pub(super) async fn resume_copy(
         &self,
         from: &Upstream,
-        place: &Path,
+        dir: &Path,
         old: Option<OldData>,
         progress: &(impl Fn(u64, Option<u64>) + Sync),
     ) -> Result<(), PgError> {
@@ -116,7 +116,7 @@ impl Instance {
         let start = source.checkpoint().await?;
         let copy = Transfer {
             source,
-            local: Local::new(place, old),
+            local: LocalCopy::new(dir, old),
             // If a second source is damaged too, a standby is better than none.
             verifies_before: (start.has_checksums && !self.copy_found_damage()).then_some(start.redo),
             fetched: AtomicU64::new(0),
@@ -125,9 +125,9 @@ impl Instance {
         copy.local.mirror("pg_wal".to_owned(), Vec::new()).await?;
         let mut next = Lsn(start.redo.0 - start.redo.0 % start.segment_size);
         let files = async {
-            let files = copy.mirror_directories(self, place).await?;
+            let files = copy.mirror_directories(self, dir).await?;
             let total = files.iter().map(|file| file.size).sum();
-            copy.files(&files, |done| progress(done, Some(total))).await?;
+            copy.sync_files(&files, |done| progress(done, Some(total))).await?;
             Ok::<u64, PgError>(total)
         };
         let total = tokio::select! {
@@ -135,7 +135,7 @@ impl Instance {
             Err(error) = copy.follow_wal(&start, &mut next) => return Err(error),
         };
         let fetched_bytes = copy.fetched.load(Ordering::Relaxed);
-        copy.complete(&start, next, place).await?;
+        copy.complete(&start, next, dir).await?;
         tracing::info!(
             fetched_bytes,
             total_bytes = total,
@@ -147,7 +147,7 @@ impl Instance {
 
 struct Transfer {
     source: Source,
-    local: Local,
+    local: LocalCopy,
     /// Pages with an older LSN must have a valid checksum.
     verifies_before: Option<Lsn>,
     /// Bytes that differed, including WAL.
@@ -157,33 +157,33 @@ struct Transfer {
 impl Transfer {
     /// The entries of a directory that belong in a base backup.
     async fn list(&self, directory: &str) -> Result<Vec<Entry>, PgError> {
-        if EMPTIED.contains(&directory) {
+        if EMPTIED_DIRS.contains(&directory) {
             return Ok(Vec::new());
         }
         let mut entries = self.source.list(directory).await?;
-        entries.retain(|entry| !OMITTED.iter().any(|prefix| entry.name().starts_with(prefix)));
+        entries.retain(|entry| !OMITTED_PREFIXES.iter().any(|prefix| entry.name().starts_with(prefix)));
         Ok(entries)
     }
 
     /// Creates the source's directories, removes what the source does not have, and returns its files.
-    async fn mirror_directories(&self, instance: &Instance, place: &Path) -> Result<Vec<Entry>, PgError> {
+    async fn mirror_directories(&self, instance: &Instance, dir: &Path) -> Result<Vec<Entry>, PgError> {
         let tablespaces = self.source.tablespaces().await?;
         let links: Vec<String> = tablespaces
             .iter()
             .map(|(oid, _)| format!("pg_tblspc/{oid}"))
             .collect();
-        let (place, linked) = (place.to_owned(), tablespaces.clone());
+        let (dir, linked) = (dir.to_owned(), tablespaces.clone());
         instance
-            .off_thread(move |instance| instance.link_tablespaces(&place, &linked))
+            .run_blocking(move |instance| instance.link_tablespaces(&dir, &linked))
             .await?;
         let (mut files, mut directories) = (Vec::new(), vec![String::new()]);
         while let Some(directory) = directories.pop() {
             let mut entries = self.list(&directory).await?;
             if links.contains(&directory) {
                 // A tablespace's location can also hold other servers' data, and data that was set aside.
-                let own = format!("PG_{}_", instance.major());
+                let version_prefix = format!("PG_{}_", instance.major());
                 let is_version = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit());
-                entries.retain(|entry| entry.name().strip_prefix(&own).is_some_and(is_version));
+                entries.retain(|entry| entry.name().strip_prefix(&version_prefix).is_some_and(is_version));
             }
             // Skip `pg_wal`, because segments are being copied into it concurrently.
             if directory != "pg_wal" {
@@ -198,7 +198,7 @@ impl Transfer {
         }
         if self.source.tablespaces().await? != tablespaces {
             return Err(PgError::Sql {
-                doing: DOING,
+                action: ACTION,
                 why: "a tablespace was created or dropped meanwhile".to_owned(),
             });
         }
@@ -206,7 +206,7 @@ impl Transfer {
     }
 
     /// Compares one chunk, and verifies its pages.
-    async fn chunk(&self, path: &str, offset: u64) -> Result<Option<Chunk>, PgError> {
+    async fn compare_chunk(&self, path: &str, offset: u64) -> Result<Option<Chunk>, PgError> {
         let local = self.local.read(path, offset).await?;
         let digest = local.as_ref().map(|local| local.digest.clone());
         let mut block = 0;
@@ -234,22 +234,22 @@ impl Transfer {
 
     fn damaged_block(&self, path: &str, offset: u64, content: &[u8]) -> Option<u32> {
         let (start, first) = (self.verifies_before?, first_page(path)?);
-        let blocks = u32::try_from(offset / PAGE as u64).ok()?..;
-        let mut pages = blocks.zip(content.chunks_exact(PAGE));
+        let blocks = u32::try_from(offset / PAGE_SIZE as u64).ok()?..;
+        let mut pages = blocks.zip(content.chunks_exact(PAGE_SIZE));
         let damaged =
             pages.find(|(block, page)| is_intact(page, first.wrapping_add(*block), start) == Some(false));
         damaged.map(|(block, _)| block)
     }
 
     /// Makes the local files equal to the source's. Returns false if one of them has vanished.
-    async fn files(&self, files: &[Entry], progress: impl Fn(u64)) -> Result<bool, PgError> {
+    async fn sync_files(&self, files: &[Entry], progress: impl Fn(u64)) -> Result<bool, PgError> {
         // The last chunk is never full by the listed size, so it finds the end of a file that was replaced meanwhile.
         let chunks = (0..files.len()).flat_map(|index| {
             let last = files[index].size / CHUNK;
             (0..=last).map(move |number| (index, number * CHUNK, number == last))
         });
         let compare = |(index, offset, is_last): (usize, u64, bool)| async move {
-            let chunk = self.chunk(&files[index].path, offset).await?;
+            let chunk = self.compare_chunk(&files[index].path, offset).await?;
             Ok::<_, PgError>((index, offset, is_last, chunk))
         };
         let mut answers = stream::iter(chunks).map(compare).buffered(IN_FLIGHT);
@@ -279,7 +279,7 @@ impl Transfer {
         loop {
             let position = self.source.position().await?;
             while next.0 + start.segment_size <= position.lsn.0 {
-                self.segment(start, *next, true).await?;
+                self.copy_segment(start, *next, true).await?;
                 next.0 += start.segment_size;
             }
             tokio::time::sleep(WAL_POLL).await;
@@ -287,15 +287,15 @@ impl Transfer {
     }
 
     /// Copies the segment that begins at `lsn`, on every timeline that has it.
-    async fn segment(&self, start: &Checkpoint, lsn: Lsn, is_complete: bool) -> Result<(), PgError> {
+    async fn copy_segment(&self, start: &Checkpoint, lsn: Lsn, is_complete: bool) -> Result<(), PgError> {
         let name = segment_name(start.timeline, lsn, start.segment_size);
         let mut files = self.source.segments_like(&name).await?;
         files.retain(|file| {
-            parse_segment_name(file.name(), start.segment_size).is_some_and(|(of, _)| of >= start.timeline)
+            parse_segment_name(file.name(), start.segment_size).is_some_and(|(timeline, _)| timeline >= start.timeline)
         });
-        if files.is_empty() || !self.files(&files, |_| {}).await? {
+        if files.is_empty() || !self.sync_files(&files, |_| {}).await? {
             return Err(PgError::Sql {
-                doing: DOING,
+                action: ACTION,
                 why: format!("the source has already removed WAL segment {name}"),
             });
         }
@@ -306,18 +306,18 @@ impl Transfer {
     }
 
     /// Adds the control file, the remaining WAL and the backup label.
-    async fn complete(&self, start: &Checkpoint, mut next: Lsn, place: &Path) -> Result<(), PgError> {
+    async fn complete(&self, start: &Checkpoint, mut next: Lsn, dir: &Path) -> Result<(), PgError> {
         let (control, end) = self.source.control_file().await?;
         // This fails if full-page writes were turned off meanwhile.
         self.source.checkpoint().await?;
         while next < end.lsn {
             let following = Lsn(next.0 + start.segment_size);
-            self.segment(start, next, following <= end.lsn).await?;
+            self.copy_segment(start, next, following <= end.lsn).await?;
             next = following;
         }
         if end.timeline > TimelineId(1) {
             let name = format!("{:08X}.history", end.timeline.0);
-            self.files(&[Entry::file(format!("pg_wal/{name}"))], |_| {})
+            self.sync_files(&[Entry::file(format!("pg_wal/{name}"))], |_| {})
                 .await?;
             self.local.mark_archived(name).await?;
         }
@@ -330,7 +330,7 @@ impl Transfer {
             start.location
         );
         self.local.flush().await?;
-        durable_file::replace(&place.join("backup_label"), label, local::FILE_MODE)?;
-        durable_file::replace(&control_file::path_in(place), control, local::FILE_MODE).map(drop)
+        durable_file::replace(&dir.join("backup_label"), label, local::FILE_MODE)?;
+        durable_file::replace(&control_file::path_in(dir), control, local::FILE_MODE).map(drop)
     }
 }

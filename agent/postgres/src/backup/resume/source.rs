@@ -10,9 +10,9 @@ use std::str::FromStr;
 use std::time::Duration;
 use tokio_postgres::Statement;
 
-const DOING: &str = "read the files of the source server";
-const WITHIN: Duration = Duration::from_secs(120);
-const CHECKPOINT_WITHIN: Duration = Duration::from_secs(3_600);
+const ACTION: &str = "read the files of the source server";
+const SQL_TIMEOUT: Duration = Duration::from_secs(120);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// A read of the control file can overlap a write.
 const CONTROL_FILE_TRIES: usize = 5;
 
@@ -64,7 +64,7 @@ type Row = Vec<Option<String>>;
 
 fn failure(why: impl ToString) -> PgError {
     let why = why.to_string();
-    PgError::Sql { doing: DOING, why }
+    PgError::Sql { action: ACTION, why }
 }
 
 fn column<T: FromStr>(row: &Row, index: usize) -> Result<T, PgError> {
@@ -75,23 +75,23 @@ fn column<T: FromStr>(row: &Row, index: usize) -> Result<T, PgError> {
 impl Source {
     pub async fn open(session: Session) -> Result<Source, PgError> {
         let settings = "SET statement_timeout = 0; SET search_path = pg_catalog";
-        session.execute(DOING, settings, WITHIN).await?;
+        session.execute(ACTION, settings, SQL_TIMEOUT).await?;
         // OFFSET makes the server read the chunk only once.
         let sql = "SELECT length(chunk), \
                    CASE WHEN $4::bytea IS NULL THEN chunk WHEN sha256(chunk) <> $4::bytea THEN chunk END \
                    FROM (SELECT pg_read_binary_file($1::text, $2::int8, $3::int8, true) AS chunk OFFSET 0) AS file";
-        let read = session.prepare(DOING, sql, WITHIN).await?;
+        let read = session.prepare(ACTION, sql, SQL_TIMEOUT).await?;
         Ok(Source { session, read })
     }
 
     async fn row(&self, sql: &str) -> Result<Row, PgError> {
-        let rows = self.session.rows(DOING, sql, WITHIN).await?;
+        let rows = self.session.rows(ACTION, sql, SQL_TIMEOUT).await?;
         Ok(rows.into_iter().next().unwrap_or_default())
     }
 
     /// A recent checkpoint shortens the WAL that the copy needs. Not every source allows this role to request one.
     pub async fn request_checkpoint(&self) -> Result<(), PgError> {
-        match self.session.execute(DOING, "CHECKPOINT", CHECKPOINT_WITHIN).await {
+        match self.session.execute(ACTION, "CHECKPOINT", CHECKPOINT_TIMEOUT).await {
             Err(error) if error.is_denied() => Ok(()),
             result => result,
         }
@@ -152,7 +152,7 @@ impl Source {
         let sql = "SELECT name, location FROM (SELECT name FROM pg_ls_dir('pg_tblspc', false, false) AS name \
                    WHERE name ~ '^[0-9]+$' OFFSET 0) AS links, pg_tablespace_location(name::oid) AS location \
                    WHERE location LIKE '/%' ORDER BY 1";
-        let rows = self.session.rows(DOING, sql, WITHIN).await?;
+        let rows = self.session.rows(ACTION, sql, SQL_TIMEOUT).await?;
         rows.iter()
             .map(|row| Ok((column(row, 0)?, column(row, 1)?)))
             .collect()
@@ -192,7 +192,7 @@ impl Source {
             })
         };
         self.session
-            .rows(DOING, &sql, WITHIN)
+            .rows(ACTION, &sql, SQL_TIMEOUT)
             .await?
             .iter()
             .map(entry)
@@ -209,7 +209,7 @@ impl Source {
         let (offset, length) = (offset.cast_signed(), CHUNK.cast_signed());
         let row = self
             .session
-            .query_one(DOING, &self.read, &[&path, &offset, &length, &digest], WITHIN)
+            .query_one(ACTION, &self.read, &[&path, &offset, &length, &digest], SQL_TIMEOUT)
             .await?;
         let length: Option<i32> = row.try_get(0).map_err(failure)?;
         let content = row.try_get(1).map_err(failure)?;

@@ -13,14 +13,14 @@ mod state_file;
 mod wal_gap;
 
 use crate::configuration::conf_text::sql_literal;
-use crate::configuration::owned_settings::KEEPS_LOGICAL_SLOTS;
-use crate::data_directory::data_mark;
+use crate::configuration::owned_settings::SLOT_SYNC_VERSION;
+use crate::data_directory::data_id;
 use crate::sql::session::Session;
 use crate::{Instance, PgError, data_directory::durable_file, wal::wal_files};
 use agent_core::ids::DataId;
 use agent_core::pg::Lsn;
 use agent_core::view::{MissingSlots, Upstream};
-use plan::{Slot, plan};
+use plan::{LogicalSlot, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -28,50 +28,50 @@ use std::time::{Duration, Instant};
 
 pub(crate) use state_file::{any_logical, is_copy, slot_names};
 
-const DOING: &str = "synchronize the logical replication slots";
-const WITHIN: Duration = Duration::from_secs(5);
+const ACTION: &str = "synchronize the logical replication slots";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the slots are compared with the primary's.
-const EVERY: Duration = Duration::from_secs(4);
+const SYNC_INTERVAL: Duration = Duration::from_secs(4);
 /// How long a slot must have existed before a standby restarts to copy it.
-const LASTS: Duration = Duration::from_secs(8);
+const MIN_SLOT_AGE: Duration = Duration::from_secs(8);
 /// The delays before a copy that was lost is made again. The last one repeats. Each attempt restarts the standby.
-const AGAIN: [Duration; 4] = [
+const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_secs(20),
     Duration::from_secs(120),
     Duration::from_secs(600),
     Duration::from_secs(3_600),
 ];
 /// The first major version in which a standby can have logical slots of its own.
-const DECODES_ON_STANDBYS: u32 = 16;
+const STANDBY_DECODING_VERSION: u32 = 16;
 /// Advancing a copy can be slow, because the server reads all WAL in between.
-const ADVANCES_WITHIN: Duration = Duration::from_secs(300);
+const ADVANCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Marks a slot as a copy, to be dropped when the primary's slot is.
 pub(crate) fn mark_as_copy(data_dir: &Path, name: &str) -> Result<(), PgError> {
-    let mark = state_file::folder(data_dir).join(name).join(state_file::MARK);
-    durable_file::replace(&mark, "", 0o600).map(drop)
+    let marker = state_file::slots_dir(data_dir).join(name).join(state_file::COPY_MARKER);
+    durable_file::replace(&marker, "", 0o600).map(drop)
 }
 
 #[derive(Default)]
-pub(crate) struct Copies(Mutex<Inner>);
+pub(crate) struct LogicalSlotCopies(Mutex<CopyState>);
 
 #[derive(Default)]
-struct Inner {
-    asked: Option<Instant>,
+struct CopyState {
+    last_sync: Option<Instant>,
     /// The postmaster whose slots were last compared with the primary's.
     compared: Option<i32>,
     /// The primary that was last queried, and every slot name that it has had since.
-    known: (Option<Upstream>, BTreeSet<String>),
+    seen_on_primary: (Option<Upstream>, BTreeSet<String>),
     /// Since when each of the primary's slots has had no local copy.
     missing: BTreeMap<String, Instant>,
     /// The slot state files to install at the next start.
     staged: BTreeMap<String, Vec<u8>>,
     /// The last installed copy of each slot.
-    placed: BTreeMap<String, Placed>,
+    installed: BTreeMap<String, SlotCopy>,
 }
 
 /// An installed copy of a slot.
-struct Placed {
+struct SlotCopy {
     at: Instant,
     /// The data directory that received it. A rewind or a new copy of the directory loses its slots.
     data: Option<DataId>,
@@ -79,11 +79,11 @@ struct Placed {
     failures: usize,
 }
 
-impl Placed {
-    fn after(previous: Option<&Placed>, data: Option<DataId>, at: Instant) -> Placed {
-        let longest = AGAIN[AGAIN.len() - 1];
+impl SlotCopy {
+    fn after(previous: Option<&SlotCopy>, data: Option<DataId>, at: Instant) -> SlotCopy {
+        let longest = RETRY_DELAYS[RETRY_DELAYS.len() - 1];
         let failed = previous.filter(|previous| previous.data == data && at - previous.at < 2 * longest);
-        Placed {
+        SlotCopy {
             at,
             data,
             failures: failed.map_or(0, |previous| previous.failures + 1),
@@ -91,22 +91,22 @@ impl Placed {
     }
 
     fn may_repeat(&self, data: Option<DataId>, now: Instant) -> bool {
-        self.data != data || now - self.at >= AGAIN[self.failures.min(AGAIN.len() - 1)]
+        self.data != data || now - self.at >= RETRY_DELAYS[self.failures.min(RETRY_DELAYS.len() - 1)]
     }
 }
 
-impl Copies {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+impl LogicalSlotCopies {
+    fn lock(&self) -> MutexGuard<'_, CopyState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Discards what was learned from the primary, once the server no longer follows it.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn reset(&self) {
         let mut inner = self.lock();
-        let placed = std::mem::take(&mut inner.placed);
-        *inner = Inner {
-            placed,
-            ..Inner::default()
+        let installed = std::mem::take(&mut inner.installed);
+        *inner = CopyState {
+            installed,
+            ..CopyState::default()
         };
     }
 
@@ -121,79 +121,79 @@ impl Copies {
 }
 
 /// The standby's settings that concern slots.
-struct Terms {
+struct SlotSettings {
     /// Whether `sync_replication_slots` is on.
-    by_server: bool,
+    syncs_natively: bool,
     /// `max_replication_slots`. With more slots, the server refuses to start.
-    most: usize,
+    max_slots: usize,
 }
 
 impl Instance {
     /// On a standby of `primary`, advances or drops the copies of its logical slots, and stages the missing ones for
     /// the next start.
-    pub async fn keep_logical_slots(&self, primary: &Upstream) -> Result<(), PgError> {
+    pub async fn synchronize_logical_slots(&self, primary: &Upstream) -> Result<(), PgError> {
         {
-            let mut inner = self.copies().lock();
-            if inner.asked.is_some_and(|asked| asked.elapsed() < EVERY) {
+            let mut inner = self.slot_copies().lock();
+            if inner.last_sync.is_some_and(|last_sync| last_sync.elapsed() < SYNC_INTERVAL) {
                 return Ok(());
             }
-            inner.asked = Some(Instant::now());
+            inner.last_sync = Some(Instant::now());
         }
         let postmaster = self.process().pid();
-        let session = self.session(&[], WITHIN).await?;
-        let Some(terms) = terms(&session).await? else {
-            self.copies().forget();
-            self.copies().lock().compared = postmaster;
+        let session = self.session(&[], SQL_TIMEOUT).await?;
+        let Some(slot_settings) = read_slot_settings(&session).await? else {
+            self.slot_copies().reset();
+            self.slot_copies().lock().compared = postmaster;
             return Ok(());
         };
         let source = self.open_source(primary).await?;
-        let own = self.logical_slots(&session).await?;
-        let theirs = self.logical_slots(&source).await?;
-        let found = {
-            let mut inner = self.copies().lock();
-            if inner.known.0.as_ref() != Some(primary) {
-                inner.known = (Some(primary.clone()), BTreeSet::new());
+        let local_slots = self.logical_slots(&session).await?;
+        let primary_slots = self.logical_slots(&source).await?;
+        let sync_plan = {
+            let mut inner = self.slot_copies().lock();
+            if inner.seen_on_primary.0.as_ref() != Some(primary) {
+                inner.seen_on_primary = (Some(primary.clone()), BTreeSet::new());
             }
-            inner.known.1.extend(theirs.iter().map(|slot| slot.name.clone()));
+            inner.seen_on_primary.1.extend(primary_slots.iter().map(|slot| slot.name.clone()));
             // The retry delay applies to a slot, not to a later one with the same name.
             inner
-                .placed
-                .retain(|name, _| theirs.iter().any(|slot| slot.name == *name));
+                .installed
+                .retain(|name, _| primary_slots.iter().any(|slot| slot.name == *name));
             // The primary may have dropped a slot while this node was down. A leftover copy would hold back vacuum
             // forever.
             let data_dir = &self.config().data_dir;
-            let copies = own.iter().filter(|slot| {
-                self.major() < DECODES_ON_STANDBYS || state_file::is_copy(data_dir, &slot.name)
+            let copies = local_slots.iter().filter(|slot| {
+                self.major() < STANDBY_DECODING_VERSION || state_file::is_copy(data_dir, &slot.name)
             });
-            inner.known.1.extend(copies.map(|slot| slot.name.clone()));
-            let found = plan(&own, &theirs, terms.by_server, &inner.known.1);
-            let missing = found.missing.iter().map(|slot| slot.name.clone());
+            inner.seen_on_primary.1.extend(copies.map(|slot| slot.name.clone()));
+            let sync_plan = plan(&local_slots, &primary_slots, slot_settings.syncs_natively, &inner.seen_on_primary.1);
+            let missing = sync_plan.missing.iter().map(|slot| slot.name.clone());
             let since = |name: String| {
                 // A slot whose copy was invalidated has existed for long enough.
-                let had_copy = own.iter().any(|copy| copy.name == name);
+                let had_copy = local_slots.iter().any(|copy| copy.name == name);
                 let since = inner.missing.get(&name).copied();
                 let since = since.or_else(|| {
                     Instant::now()
-                        .checked_sub(LASTS)
-                        .filter(|_| had_copy && found.remove.contains(&name))
+                        .checked_sub(MIN_SLOT_AGE)
+                        .filter(|_| had_copy && sync_plan.remove.contains(&name))
                 });
                 (name, since.unwrap_or_else(Instant::now))
             };
             inner.missing = missing.map(since).collect();
             inner.compared = postmaster;
-            found
+            sync_plan
         };
-        for name in &found.remove {
+        for name in &sync_plan.remove {
             tracing::info!(
                 slot = name,
                 "the logical replication slot was dropped or re-created on the primary"
             );
             let drop = format!("SELECT pg_drop_replication_slot({})", sql_literal(name));
-            session.execute(DOING, &drop, WITHIN).await?;
+            session.execute(ACTION, &drop, SQL_TIMEOUT).await?;
         }
-        let room = terms.most.saturating_sub(own.len());
-        self.stage(&source, &found.missing, terms.by_server, room).await?;
-        for slot in &found.advance {
+        let free_slots = slot_settings.max_slots.saturating_sub(local_slots.len());
+        self.stage(&source, &sync_plan.missing, slot_settings.syncs_natively, free_slots).await?;
+        for slot in &sync_plan.advance {
             self.advance(slot).await?;
         }
         Ok(())
@@ -206,14 +206,14 @@ impl Instance {
     pub async fn drop_slot_copies_except(&self, names: &[String], age: Duration) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         // Older versions have no logical slots of their own on a standby.
-        let all_are_copies = self.major() < DECODES_ON_STANDBYS;
+        let all_are_copies = self.major() < STANDBY_DECODING_VERSION;
         // A copy that was made after the list may be of a newer slot.
         let is_newer = |name: &String| {
-            self.copies()
+            self.slot_copies()
                 .lock()
-                .placed
+                .installed
                 .get(name)
-                .is_some_and(|placed| placed.at.elapsed() <= age)
+                .is_some_and(|installed| installed.at.elapsed() <= age)
         };
         let deleted: Vec<String> = slot_names(data_dir)
             .iter()
@@ -230,61 +230,61 @@ impl Instance {
              WHERE slot_type = 'logical' AND NOT active AND slot_name IN ({})",
             deleted.join(", ")
         );
-        self.control_rows(DOING, &sql, WITHIN).await.map(drop)
+        self.control_rows(ACTION, &sql, SQL_TIMEOUT).await.map(drop)
     }
 
-    async fn logical_slots(&self, session: &Session) -> Result<Vec<Slot>, PgError> {
-        let kept = match self.major() >= KEEPS_LOGICAL_SLOTS {
+    async fn logical_slots(&self, session: &Session) -> Result<Vec<LogicalSlot>, PgError> {
+        let failover_columns = match self.major() >= SLOT_SYNC_VERSION {
             true => "failover, synced",
             false => "false, false",
         };
         let sql = format!(
             "SELECT slot_name, database, restart_lsn, confirmed_flush_lsn, active, temporary, \
-             coalesce(wal_status = 'lost', false), {kept} FROM pg_replication_slots \
+             coalesce(wal_status = 'lost', false), {failover_columns} FROM pg_replication_slots \
              WHERE slot_type = 'logical' AND confirmed_flush_lsn IS NOT NULL"
         );
-        let rows = session.rows(DOING, &sql, WITHIN).await?;
-        Ok(rows.into_iter().filter_map(slot_of).collect())
+        let rows = session.rows(ACTION, &sql, SQL_TIMEOUT).await?;
+        Ok(rows.into_iter().filter_map(parse_slot).collect())
     }
 
     /// Stages the missing slots that have existed for long enough.
     async fn stage(
         &self,
         source: &Session,
-        missing: &[Slot],
-        by_server: bool,
-        room: usize,
+        missing: &[LogicalSlot],
+        syncs_natively: bool,
+        free_slots: usize,
     ) -> Result<(), PgError> {
-        let data = data_mark::read(&self.config().data_dir).id;
-        let lasting = {
-            let inner = self.copies().lock();
-            let lasts = |slot: &&Slot| {
+        let data = data_id::read(&self.config().data_dir).id;
+        let eligible = {
+            let inner = self.slot_copies().lock();
+            let is_eligible = |slot: &&LogicalSlot| {
                 let since = inner.missing.get(&slot.name);
                 // PostgreSQL persists its own copy as soon as the active consumer passes the copy's start.
-                let read = by_server && slot.failover && slot.active;
-                let placed = inner.placed.get(&slot.name);
-                !read
-                    && since.is_some_and(|since| since.elapsed() >= LASTS)
-                    && placed.is_none_or(|placed| placed.may_repeat(data, Instant::now()))
+                let will_be_synced = syncs_natively && slot.failover && slot.active;
+                let installed = inner.installed.get(&slot.name);
+                !will_be_synced
+                    && since.is_some_and(|since| since.elapsed() >= MIN_SLOT_AGE)
+                    && installed.is_none_or(|installed| installed.may_repeat(data, Instant::now()))
             };
-            missing.iter().filter(lasts).cloned().collect::<Vec<_>>()
+            missing.iter().filter(is_eligible).cloned().collect::<Vec<_>>()
         };
-        self.stage_files(source, lasting, by_server, room, self.oldest_wal()?)
+        self.stage_files(source, eligible, syncs_natively, free_slots, self.oldest_wal()?)
             .await
     }
 
-    /// Stages the state files of at most `room` slots whose WAL is not older than `here`.
+    /// Stages the state files of at most `free_slots` slots whose WAL is not older than `oldest_wal_lsn`.
     async fn stage_files(
         &self,
         source: &Session,
-        slots: Vec<Slot>,
-        by_server: bool,
-        room: usize,
-        here: Option<Lsn>,
+        slots: Vec<LogicalSlot>,
+        syncs_natively: bool,
+        free_slots: usize,
+        oldest_wal_lsn: Option<Lsn>,
     ) -> Result<(), PgError> {
         let mut staged = BTreeMap::new();
         for slot in slots {
-            if here.is_none_or(|oldest| slot.restart < oldest) {
+            if oldest_wal_lsn.is_none_or(|oldest| slot.restart_lsn < oldest) {
                 tracing::debug!(
                     slot = slot.name,
                     "cannot copy the logical replication slot until its consumer advances: this standby \
@@ -292,7 +292,7 @@ impl Instance {
                 );
                 continue;
             }
-            if staged.len() >= room {
+            if staged.len() >= free_slots {
                 tracing::warn!(
                     slot = slot.name,
                     "cannot copy the logical replication slot to this standby: all slots are in use; \
@@ -302,10 +302,10 @@ impl Instance {
             }
             let path = sql_literal(&format!("pg_replslot/{}/state", slot.name));
             let sql = format!("SELECT encode(pg_read_binary_file({path}, 0, 65536, false), 'hex')");
-            let text = source.text(DOING, &sql, WITHIN).await?.unwrap_or_default();
+            let text = source.text(ACTION, &sql, SQL_TIMEOUT).await?.unwrap_or_default();
             let file = from_hex(&text);
-            let file = match by_server && slot.failover {
-                true => file.and_then(state_file::synced),
+            let file = match syncs_natively && slot.failover {
+                true => file.and_then(state_file::as_synced_copy),
                 false => file,
             };
             match file {
@@ -316,42 +316,42 @@ impl Instance {
                 ),
             }
         }
-        self.copies().lock().staged = staged;
+        self.slot_copies().lock().staged = staged;
         Ok(())
     }
 
     /// Returns the start of the oldest segment in `pg_wal`, if there is one.
     fn oldest_wal(&self) -> Result<Option<Lsn>, PgError> {
         let segment_size = self.existing_control()?.segment_size;
-        let folder = wal_files::folder(&self.config().data_dir);
-        let files = std::fs::read_dir(&folder).map_err(PgError::file("read", &folder))?;
-        let begins = files.flatten().filter_map(|file| {
+        let dir = wal_files::pg_wal_dir(&self.config().data_dir);
+        let files = std::fs::read_dir(&dir).map_err(PgError::file("read", &dir))?;
+        let segment_starts = files.flatten().filter_map(|file| {
             let name = file.file_name();
             Some(wal_files::parse_segment_name(name.to_str()?, segment_size)?.1)
         });
-        Ok(begins.min())
+        Ok(segment_starts.min())
     }
 
     /// Advances a copy to the position that the consumer has confirmed on the primary.
-    async fn advance(&self, slot: &Slot) -> Result<(), PgError> {
+    async fn advance(&self, slot: &LogicalSlot) -> Result<(), PgError> {
         // Up to version 15, this works only from the slot's own database.
-        let session = self.session_in(&slot.database, WITHIN).await?;
+        let session = self.session_in(&slot.database, SQL_TIMEOUT).await?;
         let sql = format!(
             "SELECT pg_replication_slot_advance(slot_name, least('{}', pg_last_wal_replay_lsn())) \
              FROM pg_replication_slots WHERE slot_name = {} AND confirmed_flush_lsn < pg_last_wal_replay_lsn()",
-            slot.confirmed,
+            slot.confirmed_lsn,
             sql_literal(&slot.name)
         );
-        session.execute(DOING, &sql, ADVANCES_WITHIN).await
+        session.execute(ACTION, &sql, ADVANCE_TIMEOUT).await
     }
 
     /// Writes the staged slots to `pg_replslot`, before a server start.
-    pub(crate) fn place_logical_slots(&self) -> Result<(), PgError> {
-        let staged = std::mem::take(&mut self.copies().lock().staged);
-        let folder = state_file::folder(&self.config().data_dir);
-        let data = data_mark::read(&self.config().data_dir).id;
+    pub(crate) fn install_staged_slots(&self) -> Result<(), PgError> {
+        let staged = std::mem::take(&mut self.slot_copies().lock().staged);
+        let dir = state_file::slots_dir(&self.config().data_dir);
+        let data = data_id::read(&self.config().data_dir).id;
         for (name, file) in staged {
-            let slot = folder.join(&name);
+            let slot = dir.join(&name);
             if !slot.exists() {
                 // Another server supplied the name, so root must not create the directory.
                 os_account::scope(|| os_account::managed::create_dir(&slot, 0o700))
@@ -364,44 +364,44 @@ impl Instance {
                 slot = name,
                 "starting the server with a copy of the primary's logical replication slot"
             );
-            let mut inner = self.copies().lock();
+            let mut inner = self.slot_copies().lock();
             inner.missing.remove(&name);
-            let placed = Placed::after(inner.placed.get(&name), data, Instant::now());
-            inner.placed.insert(name, placed);
+            let installed = SlotCopy::after(inner.installed.get(&name), data, Instant::now());
+            inner.installed.insert(name, installed);
         }
         Ok(())
     }
 }
 
 /// Returns `None` on a primary, and unless `wal_level` is `logical`.
-async fn terms(session: &Session) -> Result<Option<Terms>, PgError> {
+async fn read_slot_settings(session: &Session) -> Result<Option<SlotSettings>, PgError> {
     let sql = "SELECT current_setting('max_replication_slots'), coalesce(current_setting('sync_replication_slots', true), 'off') \
                WHERE current_setting('wal_level') = 'logical' AND pg_is_in_recovery()";
-    let rows = session.rows(DOING, sql, WITHIN).await?;
+    let rows = session.rows(ACTION, sql, SQL_TIMEOUT).await?;
     Ok(rows.first().map(|row| {
         let column = |at: usize| row.get(at).and_then(Option::as_deref).unwrap_or_default();
-        Terms {
-            most: column(0).parse().unwrap_or_default(),
-            by_server: column(1) == "on",
+        SlotSettings {
+            max_slots: column(0).parse().unwrap_or_default(),
+            syncs_natively: column(1) == "on",
         }
     }))
 }
 
-fn slot_of(row: Vec<Option<String>>) -> Option<Slot> {
+fn parse_slot(row: Vec<Option<String>>) -> Option<LogicalSlot> {
     let text = |at: usize| row.get(at)?.clone();
     let lsn = |at: usize| text(at)?.parse::<Lsn>().ok();
-    let is = |at: usize| text(at).as_deref() == Some("t");
-    Some(Slot {
+    let flag = |at: usize| text(at).as_deref() == Some("t");
+    Some(LogicalSlot {
         name: text(0)?,
         database: text(1)?,
         // An invalidated slot has no `restart_lsn`.
-        restart: lsn(2).unwrap_or_default(),
-        confirmed: lsn(3)?,
-        active: is(4),
-        temporary: is(5),
-        lost: is(6),
-        failover: is(7),
-        synced: is(8),
+        restart_lsn: lsn(2).unwrap_or_default(),
+        confirmed_lsn: lsn(3)?,
+        active: flag(4),
+        temporary: flag(5),
+        lost: flag(6),
+        failover: flag(7),
+        synced: flag(8),
     })
 }
 
@@ -417,16 +417,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retries_slow_down_but_a_replaced_data_directory_gets_its_copy_immediately() {
+    fn retries_back_off_until_the_data_directory_changes() {
         let (mut now, data) = (Instant::now(), Some(DataId(1)));
-        let mut placed = Placed::after(None, data, now);
-        for delay in AGAIN.into_iter().chain([AGAIN[3]]) {
-            assert!(!placed.may_repeat(data, now + delay / 2));
-            assert!(placed.may_repeat(Some(DataId(2)), now));
+        let mut installed = SlotCopy::after(None, data, now);
+        for delay in RETRY_DELAYS.into_iter().chain([RETRY_DELAYS[3]]) {
+            assert!(!installed.may_repeat(data, now + delay / 2));
+            assert!(installed.may_repeat(Some(DataId(2)), now));
             now += delay;
-            assert!(placed.may_repeat(data, now));
-            placed = Placed::after(Some(&placed), data, now);
+            assert!(installed.may_repeat(data, now));
+            installed = SlotCopy::after(Some(&installed), data, now);
         }
-        assert_eq!(Placed::after(Some(&placed), Some(DataId(2)), now).failures, 0);
+        assert_eq!(SlotCopy::after(Some(&installed), Some(DataId(2)), now).failures, 0);
     }
 }

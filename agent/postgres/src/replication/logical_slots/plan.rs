@@ -1,19 +1,19 @@
 //! Decides how a standby must update its copies of the primary's logical slots. This is a pure function of both
 //! servers' slots.
 
-use crate::replication::slots::{SLOT_PREFIX, UPGRADE_SLOTS};
+use crate::replication::slots::{SLOT_PREFIX, UPGRADE_SLOT_PREFIX};
 use agent_core::pg::Lsn;
 use std::collections::BTreeSet;
 
 /// A logical slot, as listed in `pg_replication_slots`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Slot {
+pub struct LogicalSlot {
     pub name: String,
     pub database: String,
     /// The oldest WAL that it needs.
-    pub restart: Lsn,
+    pub restart_lsn: Lsn,
     /// The position that the consumer has confirmed.
-    pub confirmed: Lsn,
+    pub confirmed_lsn: Lsn,
     pub active: bool,
     pub temporary: bool,
     /// Whether the slot was invalidated.
@@ -25,24 +25,24 @@ pub struct Slot {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct SlotSyncPlan {
     /// The standby's slots that are obsolete, or block a new copy.
     pub remove: Vec<String>,
     /// The primary's slots whose copies are behind.
-    pub advance: Vec<Slot>,
+    pub advance: Vec<LogicalSlot>,
     /// Slots of the primary that the standby would not have after its promotion.
-    pub missing: Vec<Slot>,
+    pub missing: Vec<LogicalSlot>,
 }
 
-/// Compares the standby's slots, `own`, with the primary's, `theirs`.
+/// Compares the standby's slots, `local`, with the primary's, `primary`.
 ///
-/// `by_server` means that the standby synchronizes `failover` slots itself. `known` lists every slot that this primary
+/// `syncs_natively` means that the standby synchronizes `failover` slots itself. `known` lists every slot that this primary
 /// was seen to have.
-pub fn plan(own: &[Slot], theirs: &[Slot], by_server: bool, known: &BTreeSet<String>) -> Plan {
-    let mut plan = Plan::default();
-    for slot in theirs.iter().filter(|slot| is_kept(slot)) {
-        let natively = by_server && slot.failover;
-        match own.iter().find(|own| own.name == slot.name) {
+pub fn plan(local: &[LogicalSlot], primary: &[LogicalSlot], syncs_natively: bool, known: &BTreeSet<String>) -> SlotSyncPlan {
+    let mut plan = SlotSyncPlan::default();
+    for slot in primary.iter().filter(|slot| needs_copy(slot)) {
+        let natively = syncs_natively && slot.failover;
+        match local.iter().find(|local| local.name == slot.name) {
             None => plan.missing.push(slot.clone()),
             Some(copy) if copy.active => {}
             Some(copy) if copy.lost || (natively && !copy.synced) => {
@@ -51,24 +51,24 @@ pub fn plan(own: &[Slot], theirs: &[Slot], by_server: bool, known: &BTreeSet<Str
             }
             Some(copy) if natively && copy.temporary => plan.missing.push(slot.clone()),
             Some(copy) if copy.synced => {}
-            Some(copy) if copy.confirmed < slot.confirmed => plan.advance.push(slot.clone()),
+            Some(copy) if copy.confirmed_lsn < slot.confirmed_lsn => plan.advance.push(slot.clone()),
             Some(_) => {}
         }
     }
     // Keep a slot that this primary never had, because it may be the only copy.
-    let gone = own.iter().filter(|own| {
-        !own.active
-            && !own.synced
-            && known.contains(&own.name)
-            && !theirs.iter().any(|slot| slot.name == own.name)
+    let dropped = local.iter().filter(|local| {
+        !local.active
+            && !local.synced
+            && known.contains(&local.name)
+            && !primary.iter().any(|slot| slot.name == local.name)
     });
-    plan.remove.extend(gone.map(|slot| slot.name.clone()));
+    plan.remove.extend(dropped.map(|slot| slot.name.clone()));
     // A former primary still has its upgrade slots.
-    let ended = own.iter().filter(|own| {
-        ends_with_its_primary(own) && !own.active && !own.synced && !plan.remove.contains(&own.name)
+    let obsolete = local.iter().filter(|local| {
+        is_tied_to_primary(local) && !local.active && !local.synced && !plan.remove.contains(&local.name)
     });
-    let ended: Vec<String> = ended.map(|slot| slot.name.clone()).collect();
-    plan.remove.extend(ended);
+    let obsolete: Vec<String> = obsolete.map(|slot| slot.name.clone()).collect();
+    plan.remove.extend(obsolete);
     plan
 }
 
@@ -76,94 +76,94 @@ pub fn plan(own: &[Slot], theirs: &[Slot], by_server: bool, known: &BTreeSet<Str
 ///
 /// The subscriber may be ahead of the next primary, and would miss what that one writes instead, so its copy restarts.
 /// A failover slot is exempt, because PostgreSQL keeps the subscriber behind the synchronous standbys.
-fn ends_with_its_primary(slot: &Slot) -> bool {
-    slot.name.starts_with(UPGRADE_SLOTS) && !slot.failover
+fn is_tied_to_primary(slot: &LogicalSlot) -> bool {
+    slot.name.starts_with(UPGRADE_SLOT_PREFIX) && !slot.failover
 }
 
 /// Returns whether a slot is worth copying. Short-lived slots, such as those of table synchronization, are not.
-fn is_kept(slot: &Slot) -> bool {
-    let for_a_table = slot.name.starts_with("pg_") && slot.name.contains("_sync_");
-    let ours = slot.name.starts_with(SLOT_PREFIX) || ends_with_its_primary(slot);
-    !slot.temporary && !slot.lost && !for_a_table && !ours
+fn needs_copy(slot: &LogicalSlot) -> bool {
+    let is_table_sync = slot.name.starts_with("pg_") && slot.name.contains("_sync_");
+    let is_internal = slot.name.starts_with(SLOT_PREFIX) || is_tied_to_primary(slot);
+    !slot.temporary && !slot.lost && !is_table_sync && !is_internal
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn slot(name: &str, confirmed: u64) -> Slot {
-        Slot {
+    fn slot(name: &str, confirmed_lsn: u64) -> LogicalSlot {
+        LogicalSlot {
             name: name.to_owned(),
-            confirmed: Lsn(confirmed),
-            ..Slot::default()
+            confirmed_lsn: Lsn(confirmed_lsn),
+            ..LogicalSlot::default()
         }
     }
 
-    fn names(slots: &[Slot]) -> Vec<&str> {
+    fn names(slots: &[LogicalSlot]) -> Vec<&str> {
         slots.iter().map(|slot| slot.name.as_str()).collect()
     }
 
     #[test]
-    fn copies_follow_their_readers_and_never_go_back() {
-        let theirs = [slot("new", 5), slot("behind", 5), slot("ahead", 5)];
-        let own = [slot("behind", 4), slot("ahead", 6)];
-        let found = plan(&own, &theirs, false, &BTreeSet::new());
+    fn copies_advance_but_never_move_back() {
+        let primary = [slot("new", 5), slot("behind", 5), slot("ahead", 5)];
+        let local = [slot("behind", 4), slot("ahead", 6)];
+        let found = plan(&local, &primary, false, &BTreeSet::new());
         assert_eq!(names(&found.missing), ["new"]);
         assert_eq!(names(&found.advance), ["behind"]);
         assert!(found.remove.is_empty());
     }
 
     #[test]
-    fn a_copy_goes_with_its_slot_unless_it_may_be_the_last() {
-        let own = [slot("dropped", 4), slot("last", 4)];
+    fn drops_a_copy_only_if_the_primary_had_the_slot() {
+        let local = [slot("dropped", 4), slot("last", 4)];
         let known = BTreeSet::from(["dropped".to_owned()]);
-        assert_eq!(plan(&own, &[], false, &known).remove, ["dropped"]);
-        let read = [Slot {
+        assert_eq!(plan(&local, &[], false, &known).remove, ["dropped"]);
+        let active_copy = [LogicalSlot {
             active: true,
             ..slot("dropped", 4)
         }];
-        assert_eq!(plan(&read, &[], false, &known), Plan::default());
+        assert_eq!(plan(&active_copy, &[], false, &known), SlotSyncPlan::default());
     }
 
     #[test]
-    fn what_the_server_keeps_by_itself_is_left_to_it_and_its_place_is_made_free() {
-        let theirs = [Slot {
+    fn leaves_synced_slots_to_postgres_and_removes_blockers() {
+        let primary = [LogicalSlot {
             failover: true,
             ..slot("reader", 5)
         }];
-        let kept = Slot {
+        let synced_copy = LogicalSlot {
             synced: true,
             ..slot("reader", 3)
         };
         assert_eq!(
-            plan(std::slice::from_ref(&kept), &theirs, true, &BTreeSet::new()),
-            Plan::default()
+            plan(std::slice::from_ref(&synced_copy), &primary, true, &BTreeSet::new()),
+            SlotSyncPlan::default()
         );
         // A temporary copy would be lost in a promotion.
-        let tried = Slot {
+        let temporary_copy = LogicalSlot {
             temporary: true,
-            ..kept
+            ..synced_copy
         };
         assert_eq!(
-            names(&plan(&[tried], &theirs, true, &BTreeSet::new()).missing),
+            names(&plan(&[temporary_copy], &primary, true, &BTreeSet::new()).missing),
             ["reader"]
         );
-        let former = plan(&[slot("reader", 3)], &theirs, true, &BTreeSet::new());
+        let former = plan(&[slot("reader", 3)], &primary, true, &BTreeSet::new());
         assert_eq!(former.remove, ["reader"]);
     }
 
     #[test]
-    fn slots_of_a_moment_are_nobodys_loss() {
-        let theirs = [
+    fn ignores_short_lived_and_upgrade_slots() {
+        let primary = [
             slot("pg_16394_sync_16385_7301", 5),
             slot("upgrade_5", 5),
-            Slot {
+            LogicalSlot {
                 temporary: true,
                 ..slot("t", 5)
             },
         ];
-        assert_eq!(plan(&[], &theirs, false, &BTreeSet::new()), Plan::default());
-        let former = plan(&[slot("upgrade_5", 3)], &theirs, false, &BTreeSet::new());
+        assert_eq!(plan(&[], &primary, false, &BTreeSet::new()), SlotSyncPlan::default());
+        let former = plan(&[slot("upgrade_5", 3)], &primary, false, &BTreeSet::new());
         assert_eq!(former.remove, ["upgrade_5"], "it would retain WAL forever");
     }
 }

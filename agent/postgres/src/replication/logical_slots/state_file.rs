@@ -9,34 +9,34 @@ const CHECKSUM: std::ops::Range<usize> = 4..8;
 /// The checksum covers everything from this field on.
 const VERSION: std::ops::Range<usize> = 8..12;
 const DATABASE: std::ops::Range<usize> = 80..84;
-/// The format version of PostgreSQL 17 and 18, which has the `synced` and `failover` flags at the offsets below.
-const WITH_FAILOVER: u32 = 5;
+/// The format version of PostgreSQL 17 and 18, which has the `as_synced_copy` and `failover` flags at the offsets below.
+const FAILOVER_FORMAT_VERSION: u32 = 5;
 const SYNCED: usize = 193;
 const FAILOVER: usize = 194;
 
-pub fn folder(data_dir: &Path) -> std::path::PathBuf {
+pub fn slots_dir(data_dir: &Path) -> std::path::PathBuf {
     data_dir.join("pg_replslot")
 }
 
 /// The names of all slots in a data directory; `None` if they cannot be listed.
 pub fn slot_names(data_dir: &Path) -> Option<Vec<String>> {
-    let entries = std::fs::read_dir(folder(data_dir)).ok()?;
+    let entries = std::fs::read_dir(slots_dir(data_dir)).ok()?;
     entries
         .map(|entry| entry.ok()?.file_name().into_string().ok())
         .collect()
 }
 
 /// A marker next to a copy's state file. The server removes it with the slot's directory.
-pub const MARK: &str = "pgctl-copy";
+pub const COPY_MARKER: &str = "pgctl-copy";
 
 /// Returns whether the agent has marked a slot as a copy.
 pub fn is_copy(data_dir: &Path, name: &str) -> bool {
-    folder(data_dir).join(name).join(MARK).exists()
+    slots_dir(data_dir).join(name).join(COPY_MARKER).exists()
 }
 
 /// Returns whether a data directory has a logical slot. Only those belong to a database.
 pub fn any_logical(data_dir: &Path) -> bool {
-    let slots = std::fs::read_dir(folder(data_dir))
+    let slots = std::fs::read_dir(slots_dir(data_dir))
         .into_iter()
         .flatten()
         .flatten();
@@ -45,15 +45,15 @@ pub fn any_logical(data_dir: &Path) -> bool {
         .any(|state| state.get(DATABASE).is_some_and(|database| database != [0; 4]))
 }
 
-/// Sets the `synced` flag in the state file of a primary's slot, so that the standby synchronizes the copy itself.
+/// Sets the `as_synced_copy` flag in the state file of a primary's slot, so that the standby synchronizes the copy itself.
 /// Returns `None` if it is not a failover slot, or the file is invalid.
-pub fn synced(mut state: Vec<u8>) -> Option<Vec<u8>> {
+pub fn as_synced_copy(mut state: Vec<u8>) -> Option<Vec<u8>> {
     let number = |range: std::ops::Range<usize>| {
         let bytes = state.get(range)?.try_into().ok()?;
         Some(u32::from_ne_bytes(bytes))
     };
-    let whole = number(CHECKSUM)? == crc32c::crc32c(state.get(VERSION.start..)?);
-    if !whole || number(VERSION)? != WITH_FAILOVER || *state.get(FAILOVER)? != 1 {
+    let is_intact = number(CHECKSUM)? == crc32c::crc32c(state.get(VERSION.start..)?);
+    if !is_intact || number(VERSION)? != FAILOVER_FORMAT_VERSION || *state.get(FAILOVER)? != 1 {
         return None;
     }
     state[SYNCED] = 1;
@@ -68,7 +68,7 @@ mod tests {
 
     /// The file that PostgreSQL 18 writes for `pg_create_logical_replication_slot('sub', 'test_decoding', false, false,
     /// true)`.
-    fn written() -> Vec<u8> {
+    fn sample() -> Vec<u8> {
         let mut state = vec![0; 200];
         state[..16].copy_from_slice(&[
             0xa1, 0x1c, 0x05, 0x01, 0x6a, 0xbd, 0x55, 0xa1, 0x05, 0, 0, 0, 0xb8, 0, 0, 0,
@@ -84,22 +84,22 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_differs_in_one_flag_and_has_its_own_checksum() {
-        let copy = synced(written()).expect("a valid file");
-        let differing: Vec<usize> = (0..200).filter(|at| copy[*at] != written()[*at]).collect();
+    fn copy_differs_only_in_flag_and_checksum() {
+        let copy = as_synced_copy(sample()).expect("a valid file");
+        let differing: Vec<usize> = (0..200).filter(|at| copy[*at] != sample()[*at]).collect();
         assert!(
             differing.ends_with(&[SYNCED]) && differing.len() <= 5,
             "{differing:?}"
         );
-        assert_eq!(synced(copy.clone()), Some(copy));
+        assert_eq!(as_synced_copy(copy.clone()), Some(copy));
     }
 
     #[test]
-    fn other_files_are_left_alone() {
-        let mut damaged = written();
+    fn rejects_damaged_and_truncated_files() {
+        let mut damaged = sample();
         damaged[100] ^= 1;
-        assert_eq!(synced(damaged), None);
-        assert_eq!(synced(written()[..60].to_vec()), None);
-        assert_eq!(synced(Vec::new()), None);
+        assert_eq!(as_synced_copy(damaged), None);
+        assert_eq!(as_synced_copy(sample()[..60].to_vec()), None);
+        assert_eq!(as_synced_copy(Vec::new()), None);
     }
 }

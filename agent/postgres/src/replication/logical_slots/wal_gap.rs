@@ -8,28 +8,28 @@ use crate::{Instance, PgError};
 use agent_core::pg::Lsn;
 use std::time::Duration;
 
-const DOING: &str = "skip the WAL that logical consumers may have received";
-const WITHIN: Duration = Duration::from_secs(5);
+const ACTION: &str = "skip the WAL that logical consumers may have received";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum distance between the timeline switch and the first commit.
-const GAP: u64 = 8 << 20;
+const MIN_GAP_BYTES: u64 = 8 << 20;
 
 impl Instance {
     /// Switches WAL segments until the gap is large enough, if the server has a logical slot. Call this right after a
     /// promotion at `fork`.
     pub async fn leave_wal_gap(&self, fork: Lsn) -> Result<(), PgError> {
         if !self
-            .off_thread(|instance| Ok(any_logical(instance.data_dir())))
+            .run_blocking(|instance| Ok(any_logical(instance.data_dir())))
             .await?
         {
             return Ok(());
         }
-        let end = Lsn(fork.0 + GAP);
+        let end = Lsn(fork.0 + MIN_GAP_BYTES);
         // After a loss of data, a copy can be ahead of this server. Its consumer must get an error instead of a gap.
         let sql = format!(
             "SELECT slot_name, pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
              WHERE slot_type = 'logical' AND NOT active AND (restart_lsn > '{fork}' OR confirmed_flush_lsn > '{end}')"
         );
-        for row in self.control_rows(DOING, &sql, WITHIN).await? {
+        for row in self.control_rows(ACTION, &sql, SQL_TIMEOUT).await? {
             let slot = row.into_iter().next().flatten();
             tracing::warn!(
                 slot,
@@ -40,7 +40,7 @@ impl Instance {
         let sql = format!(
             "SELECT pg_create_restore_point('pgctl_promotion'), pg_switch_wal() WHERE pg_current_wal_insert_lsn() < '{end}'"
         );
-        while !self.control_rows(DOING, &sql, WITHIN).await?.is_empty() {}
+        while !self.control_rows(ACTION, &sql, SQL_TIMEOUT).await?.is_empty() {}
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Measures how well linters predict the server's behavior. pgctl's linter runs twice: with the schema, and with only
 //! the SQL text like other linters.
 
-use crate::labelled::Case;
+use crate::labeled_cases::Case;
 use anyhow::{Context, Result};
 use ddl::catalog::Catalog;
 use ddl::lint::{Options, lint, schema};
@@ -15,7 +15,7 @@ use std::time::Duration;
 const SPEED_SECONDS: f64 = 2.0;
 /// Prefixes of squawk rules that predict no rewrite or scan. They concern style, types, timeouts and client
 /// compatibility, or ask for `CONCURRENTLY` where the lock is brief (drop, detach).
-const SQUAWK_SAYS_ELSE: [&str; 6] = [
+const SQUAWK_IGNORED_RULES: [&str; 6] = [
     "prefer-",
     "require-",
     "ban-char-field",
@@ -24,7 +24,7 @@ const SQUAWK_SAYS_ELSE: [&str; 6] = [
     "renaming-",
 ];
 /// Exceptions to the prefixes above: these rules do predict a rewrite or scan.
-const SQUAWK_SAYS_ALL_THE_SAME: [&str; 3] = [
+const SQUAWK_COUNTED_RULES: [&str; 3] = [
     "require-concurrent-index-creation",
     "require-concurrent-reindex",
     "require-concurrent-refresh",
@@ -56,25 +56,25 @@ pub struct Comparison {
 }
 
 pub fn compare(cases: &[Case], squawk: Option<&Path>) -> Result<Comparison> {
-    let ours = |catalog: fn(&Case) -> Catalog| {
+    let pgctl_linter = |catalog: fn(&Case) -> Catalog| {
         move |case: &Case| -> Result<bool> {
             let files = [("x.sql".to_owned(), case.sql.clone())];
-            let judged = lint(&files, catalog(case), &Options::default());
-            let verdict = &judged[0].statements[0].verdict;
+            let linted = lint(&files, catalog(case), &Options::default());
+            let verdict = &linted[0].statements[0].verdict;
             Ok(!verdict.rewrites.is_empty() || !verdict.scans.is_empty())
         }
     };
     let mut linters = vec![
-        judge("pgctl ddl lint --schema", cases, ours(|case| schema(&case.setup)))?,
-        judge("pgctl ddl lint, text alone", cases, ours(|_| Catalog::default()))?,
+        score("pgctl ddl lint --schema", cases, pgctl_linter(|case| schema(&case.setup)))?,
+        score("pgctl ddl lint, text alone", cases, pgctl_linter(|_| Catalog::default()))?,
     ];
     if let Some(program) = squawk {
-        let said = Command::new(program)
+        let output = Command::new(program)
             .arg("--version")
             .output()
             .context("squawk does not run")?;
-        let name = String::from_utf8_lossy(&said.stdout).trim().to_owned();
-        linters.push(judge(&name, cases, |case| flagged_by_squawk(program, case))?);
+        let name = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        linters.push(score(&name, cases, |case| flagged_by_squawk(program, case))?);
     }
     Ok(Comparison {
         linters,
@@ -82,16 +82,16 @@ pub fn compare(cases: &[Case], squawk: Option<&Path>) -> Result<Comparison> {
     })
 }
 
-fn judge(name: &str, cases: &[Case], flags: impl Fn(&Case) -> Result<bool>) -> Result<Linter> {
+fn score(name: &str, cases: &[Case], flags: impl Fn(&Case) -> Result<bool>) -> Result<Linter> {
     let (mut missed, mut wrong, mut found, mut types_wrong) = (Vec::new(), Vec::new(), 0, 0);
     for case in cases {
-        let said = format!("{}: {}", case.name, case.sql);
+        let description = format!("{}: {}", case.name, case.sql);
         match (case.hazard, flags(case)?) {
             (true, true) => found += 1,
-            (true, false) => missed.push(said),
+            (true, false) => missed.push(description),
             (false, true) => {
                 types_wrong += usize::from(case.type_change);
-                wrong.push(said);
+                wrong.push(description);
             }
             (false, false) => {}
         }
@@ -116,34 +116,34 @@ fn judge(name: &str, cases: &[Case], flags: impl Fn(&Case) -> Result<bool>) -> R
 }
 
 fn flagged_by_squawk(program: &Path, case: &Case) -> Result<bool> {
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("x.sql");
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("x.sql");
     std::fs::write(&path, format!("{};\n", case.sql))?;
-    let said = Command::new(program)
+    let output = Command::new(program)
         .args(["--reporter", "json", "--pg-version", "18.0"])
         .arg(&path)
         .output()?;
     let findings: Vec<serde_json::Value> =
-        serde_json::from_slice(&said.stdout).with_context(|| format!("squawk on {}", case.sql))?;
+        serde_json::from_slice(&output.stdout).with_context(|| format!("squawk on {}", case.sql))?;
     Ok(findings.iter().any(|finding| {
         let rule = finding["rule_name"].as_str().unwrap_or_default();
-        let all_the_same = SQUAWK_SAYS_ALL_THE_SAME
+        let counted = SQUAWK_COUNTED_RULES
             .iter()
             .any(|start| rule.starts_with(start));
-        all_the_same || !SQUAWK_SAYS_ELSE.iter().any(|start| rule.starts_with(start))
+        counted || !SQUAWK_IGNORED_RULES.iter().any(|start| rule.starts_with(start))
     }))
 }
 
 fn speed(cases: &[Case]) -> Result<u64> {
     let text: String = cases.iter().map(|case| format!("{};\n", case.sql)).collect();
     let files = [("x.sql".to_owned(), text)];
-    let begun = worked()?;
+    let started = thread_cpu_time()?;
     let mut statements = 0;
     loop {
         statements += lint(&files, Catalog::default(), &Options::default())[0]
             .statements
             .len();
-        let seconds = (worked()? - begun).as_secs_f64();
+        let seconds = (thread_cpu_time()? - started).as_secs_f64();
         if seconds >= SPEED_SECONDS {
             return Ok((statements as f64 / seconds) as u64);
         }
@@ -151,7 +151,7 @@ fn speed(cases: &[Case]) -> Result<u64> {
 }
 
 /// Returns this thread's CPU time. Wall-clock time would include the work of other processes.
-fn worked() -> Result<Duration> {
+fn thread_cpu_time() -> Result<Duration> {
     Ok(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)?.into())
 }
 

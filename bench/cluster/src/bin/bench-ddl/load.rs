@@ -23,7 +23,7 @@ pub struct Load {
 
 /// The highest latencies, in milliseconds.
 #[derive(Debug, Clone, Copy)]
-pub struct Worst {
+pub struct MaxLatency {
     pub read_ms: f64,
     pub write_ms: f64,
 }
@@ -64,9 +64,9 @@ impl Load {
                     } else {
                         format!("SELECT b FROM big WHERE id = {id}")
                     };
-                    let asked = Instant::now();
+                    let started = Instant::now();
                     client.simple_query(&sql).await?;
-                    worst.fetch_max(micros(asked), Ordering::Relaxed);
+                    worst.fetch_max(micros(started), Ordering::Relaxed);
                     tokio::time::sleep(PAUSE).await;
                 }
                 Ok(())
@@ -91,14 +91,14 @@ impl Load {
         Ok(load)
     }
 
-    pub async fn stop(self) -> Result<Worst> {
+    pub async fn stop(self) -> Result<MaxLatency> {
         // Wait for the clients first, so that a statement that is blocked on a lock is counted.
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
             client.await??;
         }
         let milliseconds = |worst: &AtomicU64| worst.load(Ordering::Relaxed) as f64 / 1000.0;
-        Ok(Worst {
+        Ok(MaxLatency {
             read_ms: milliseconds(&self.worst_read),
             write_ms: milliseconds(&self.worst_write),
         })

@@ -6,7 +6,7 @@
     reason = "the table on standard output is what this program is for"
 )]
 
-mod labelled;
+mod labeled_cases;
 mod linters;
 mod load;
 mod stalls;
@@ -64,11 +64,11 @@ fn load_average() -> String {
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let done = tokio::select! {
-        done = measure(&args) => done,
+    let result = tokio::select! {
+        result = measure(&args) => result,
         why = lab::interrupted() => Err(why),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bench-ddl: {error:?}");
@@ -86,10 +86,10 @@ async fn measure(args: &Args) -> Result<()> {
     };
     let load_at_start = load_average();
     let mut cluster = stalls::cluster(&postgres).await?;
-    let primary = cluster.wait_all_in_sync(stalls::PATIENCE).await?;
+    let primary = cluster.wait_all_in_sync(stalls::TIMEOUT).await?;
     let address = cluster.node(&primary).pg_address()?;
     let version = lab::sql::value(address, "SHOW server_version").await?;
-    let labelled = labelled::by_the_server(address).await?;
+    let labelled = labeled_cases::label_on_server(address).await?;
     let linters = linters::compare(&labelled, args.squawk.as_deref())?;
     print!("{}", linters.table());
     let stalls = if args.linters_only {

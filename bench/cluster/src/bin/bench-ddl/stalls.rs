@@ -1,19 +1,19 @@
 //! Runs each schema change as plain SQL and as a rollout, under concurrent reads and writes.
 
-use crate::load::{Load, Worst, connect};
+use crate::load::{Load, MaxLatency, connect};
 use anyhow::{Context, Result};
 use lab::{Cluster, Lab};
 use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A schema change and the SQL that reverts it.
 struct Change {
     name: &'static str,
     sql: &'static str,
-    back: &'static str,
+    undo: &'static str,
     /// Whether a concurrent report reads the table for 3 s at a time.
     report: bool,
 }
@@ -22,56 +22,56 @@ const CHANGES: [Change; 8] = [
     Change {
         name: "create index",
         sql: "CREATE INDEX i1 ON big (a)",
-        back: "DROP INDEX i1",
+        undo: "DROP INDEX i1",
         report: false,
     },
     Change {
         name: "add check",
         sql: "ALTER TABLE big ADD CONSTRAINT c1 CHECK (a >= 0)",
-        back: "ALTER TABLE big DROP CONSTRAINT c1",
+        undo: "ALTER TABLE big DROP CONSTRAINT c1",
         report: false,
     },
     Change {
         name: "add foreign key",
         sql: "ALTER TABLE big ADD CONSTRAINT f1 FOREIGN KEY (p) REFERENCES parent (id)",
-        back: "ALTER TABLE big DROP CONSTRAINT f1",
+        undo: "ALTER TABLE big DROP CONSTRAINT f1",
         report: false,
     },
     Change {
         name: "set not null",
         sql: "ALTER TABLE big ALTER COLUMN a SET NOT NULL",
-        back: "ALTER TABLE big ALTER COLUMN a DROP NOT NULL",
+        undo: "ALTER TABLE big ALTER COLUMN a DROP NOT NULL",
         report: false,
     },
     Change {
         name: "add unique",
         sql: "ALTER TABLE big ADD CONSTRAINT u1 UNIQUE (b)",
-        back: "ALTER TABLE big DROP CONSTRAINT u1",
+        undo: "ALTER TABLE big DROP CONSTRAINT u1",
         report: false,
     },
     Change {
         name: "update every row",
         sql: "UPDATE big SET t = t + 1",
-        back: "SELECT 1",
+        undo: "SELECT 1",
         report: false,
     },
     Change {
         name: "add column behind a report",
         sql: "ALTER TABLE big ADD COLUMN n1 int",
-        back: "ALTER TABLE big DROP COLUMN n1",
+        undo: "ALTER TABLE big DROP COLUMN n1",
         report: true,
     },
     Change {
         name: "drop index behind a report",
         sql: "DROP INDEX big_a",
-        back: "CREATE INDEX big_a ON big (a)",
+        undo: "CREATE INDEX big_a ON big (a)",
         report: true,
     },
 ];
 
 /// The result of applying one change with one method.
 #[derive(Serialize, Clone)]
-pub struct Way {
+pub struct RunResult {
     pub took_s: f64,
     pub worst_read_ms: f64,
     pub worst_write_ms: f64,
@@ -81,11 +81,11 @@ pub struct Way {
 pub struct Measured {
     pub change: String,
     /// Plain SQL without a `lock_timeout`.
-    pub by_hand: Way,
+    pub by_hand: RunResult,
     /// Plain SQL with a 500 ms `lock_timeout`, retried after 1, 2, 4 ... s as pgroll does. Measured only if a report
     /// blocks the change.
-    pub retried_500_ms: Option<Way>,
-    pub pgctl: Way,
+    pub retried_500_ms: Option<RunResult>,
+    pub pgctl: RunResult,
     /// The highest latency with plain SQL divided by that with pgctl.
     pub ratio: f64,
 }
@@ -103,7 +103,7 @@ pub async fn cluster(postgres: &Path) -> Result<Cluster> {
 }
 
 pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> {
-    let primary = cluster.wait_all_in_sync(PATIENCE).await?;
+    let primary = cluster.wait_all_in_sync(TIMEOUT).await?;
     let server = cluster.node(&primary).pg_address()?;
     lab::sql::query(server, "CREATE ROLE app LOGIN").await?;
     lab::sql::query(server, "CREATE DATABASE app OWNER app").await?;
@@ -120,31 +120,31 @@ pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> 
         .await?;
     owner.batch_execute("VACUUM ANALYZE big").await?;
     let mut measured = Vec::new();
-    let folder = tempfile::tempdir()?;
-    let script = folder.path().join("change.sql");
+    let dir = tempfile::tempdir()?;
+    let script = dir.path().join("change.sql");
     for change in &CHANGES {
         eprintln!("== {}", change.name);
         std::fs::write(&script, change.sql)?;
-        let by_hand = one(server, rows, change, async || {
+        let by_hand = measure_under_load(server, rows, change, async || {
             Ok(owner.batch_execute(change.sql).await?)
         })
         .await?;
-        restore(&owner, change).await?;
+        revert(&owner, change).await?;
         let retried = if change.report {
-            let way = one(server, rows, change, async || retried(&owner, change.sql).await).await?;
-            restore(&owner, change).await?;
-            Some(way)
+            let result = measure_under_load(server, rows, change, async || run_with_retries(&owner, change.sql).await).await?;
+            revert(&owner, change).await?;
+            Some(result)
         } else {
             None
         };
         let path = script.display().to_string();
-        let pgctl = one(server, rows, change, async || {
-            let words = ["ddl", "apply", "--yes", "--database", "app", path.as_str()];
-            cluster.pgctl_ok(&words).await.map(drop)
+        let pgctl = measure_under_load(server, rows, change, async || {
+            let args = ["ddl", "apply", "--yes", "--database", "app", path.as_str()];
+            cluster.pgctl_ok(&args).await.map(drop)
         })
         .await?;
-        restore(&owner, change).await?;
-        let worst = |way: &Way| way.worst_read_ms.max(way.worst_write_ms);
+        revert(&owner, change).await?;
+        let worst = |result: &RunResult| result.worst_read_ms.max(result.worst_write_ms);
         measured.push(Measured {
             change: change.name.to_owned(),
             ratio: worst(&by_hand) / worst(&pgctl).max(0.001),
@@ -156,12 +156,12 @@ pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> 
     Ok(measured)
 }
 
-async fn restore(owner: &tokio_postgres::Client, change: &Change) -> Result<()> {
+async fn revert(owner: &tokio_postgres::Client, change: &Change) -> Result<()> {
     owner.batch_execute("RESET lock_timeout").await?;
     owner
-        .batch_execute(change.back)
+        .batch_execute(change.undo)
         .await
-        .with_context(|| change.back.to_owned())?;
+        .with_context(|| change.undo.to_owned())?;
     owner.batch_execute("VACUUM ANALYZE big").await?;
     owner.batch_execute("CHECKPOINT").await.or_else(|error| {
         // `CHECKPOINT` requires a superuser before PostgreSQL 15, so ignore server errors.
@@ -174,7 +174,7 @@ async fn restore(owner: &tokio_postgres::Client, change: &Change) -> Result<()> 
     Ok(())
 }
 
-async fn retried(owner: &tokio_postgres::Client, sql: &str) -> Result<()> {
+async fn run_with_retries(owner: &tokio_postgres::Client, sql: &str) -> Result<()> {
     owner.batch_execute("SET lock_timeout = '500ms'").await?;
     let mut pause = Duration::from_secs(1);
     loop {
@@ -188,24 +188,24 @@ async fn retried(owner: &tokio_postgres::Client, sql: &str) -> Result<()> {
     }
 }
 
-async fn one(
+async fn measure_under_load(
     server: std::net::SocketAddr,
     rows: u64,
     change: &Change,
     run: impl AsyncFnOnce() -> Result<()>,
-) -> Result<Way> {
+) -> Result<RunResult> {
     let load = Load::start(server, "app", rows, change.report).await?;
     if change.report {
         // Start while a report is running, not between two reports.
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    let begun = Instant::now();
-    let ran = run().await;
-    let took_s = begun.elapsed().as_secs_f64();
-    let Worst { read_ms, write_ms } = load.stop().await?;
-    ran.with_context(|| change.name.to_owned())?;
+    let started = Instant::now();
+    let outcome = run().await;
+    let took_s = started.elapsed().as_secs_f64();
+    let MaxLatency { read_ms, write_ms } = load.stop().await?;
+    outcome.with_context(|| change.name.to_owned())?;
     eprintln!("   {took_s:.1} s, reads waited {read_ms:.0} ms, writes {write_ms:.0} ms");
-    Ok(Way {
+    Ok(RunResult {
         took_s,
         worst_read_ms: read_ms,
         worst_write_ms: write_ms,
@@ -219,11 +219,11 @@ pub fn table(measured: &[Measured]) -> String {
     let mut text = String::from(
         "| change | by hand: worst read, write | took | 500 ms and again | pgctl: worst read, write | took | ratio |\n|---|---|---|---|---|---|---|\n",
     );
-    let pair = |way: &Way| format!("{:.0}, {:.0} ms", way.worst_read_ms, way.worst_write_ms);
+    let pair = |result: &RunResult| format!("{:.0}, {:.0} ms", result.worst_read_ms, result.worst_write_ms);
     for row in measured {
         let retried = row.retried_500_ms.as_ref().map_or_else(
             || "-".to_owned(),
-            |way| format!("{}, {:.1} s", pair(way), way.took_s),
+            |result| format!("{}, {:.1} s", pair(result), result.took_s),
         );
         text.push_str(&format!(
             "| {} | {} | {:.1} s | {retried} | {} | {:.1} s | {:.0} |\n",

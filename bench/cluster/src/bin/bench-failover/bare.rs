@@ -53,7 +53,7 @@ impl Bare {
     }
 
     /// Runs a PostgreSQL program on the node's data directory.
-    fn utility(&self, node: usize, name: &str, args: &[&str]) -> Result<()> {
+    fn run_utility(&self, node: usize, name: &str, args: &[&str]) -> Result<()> {
         let data = format!("--pgdata={}", self.data_dir(node).display());
         let args = [&[data.as_str()], args].concat();
         let program = self.bin_dir.join(name);
@@ -75,13 +75,13 @@ impl Bare {
     }
 
     /// Replaces a node with a new standby.
-    async fn copy(&mut self, node: usize, primary: usize) -> Result<()> {
+    async fn reinitialize_standby(&mut self, node: usize, primary: usize) -> Result<()> {
         self.hosts[node].power_off()?;
         if self.data_dir(node).exists() {
             fs::remove_dir_all(self.data_dir(node))?;
         }
         self.hosts[node].power_on().await?;
-        self.utility(
+        self.run_utility(
             node,
             "pg_basebackup",
             &["-R", "-c", "fast", "-d", &self.conninfo(primary)],
@@ -97,14 +97,14 @@ impl Bare {
     }
 
     /// Promotes the standby with the most WAL, lets the other one follow it, and waits for its first commit.
-    async fn replace(&mut self, old: usize) -> Result<()> {
+    async fn replace_primary(&mut self, old: usize) -> Result<()> {
         let (a, b) = ((old + 1) % 3, (old + 2) % 3);
         let received = "SELECT pg_last_wal_receive_lsn() - '0/0'";
-        let (of_a, of_b) = tokio::try_join!(
+        let (lsn_a, lsn_b) = tokio::try_join!(
             sql::value(self.address(a), received),
             sql::value(self.address(b), received)
         )?;
-        let (new, other) = if of_a.parse::<u64>()? >= of_b.parse()? {
+        let (new, other) = if lsn_a.parse::<u64>()? >= lsn_b.parse()? {
             (a, b)
         } else {
             (b, a)
@@ -140,7 +140,7 @@ impl System for Bare {
 
     async fn start(&mut self) -> Result<()> {
         self.hosts[0].power_on().await?;
-        self.utility(
+        self.run_utility(
             0,
             "initdb",
             &["-U", "postgres", "--data-checksums", "--locale=C.UTF-8"],
@@ -158,7 +158,7 @@ impl System for Bare {
         )?;
         self.start_server(0).await?;
         for node in 1..self.hosts.len() {
-            self.copy(node, 0).await?;
+            self.reinitialize_standby(node, 0).await?;
         }
         Ok(())
     }
@@ -192,7 +192,7 @@ impl System for Bare {
                 let _ = processes::signal(process.pid, Signal::SIGKILL);
             }
         }
-        self.replace(node).await?;
+        self.replace_primary(node).await?;
         Ok(killed)
     }
 
@@ -204,14 +204,14 @@ impl System for Bare {
         sql::query(self.address(node), "CHECKPOINT").await?;
         self.signal(node, Signal::SIGINT)?;
         let mut server = self.servers[node].take().context("the server is not running")?;
-        while server.ended()?.is_none() {
+        while server.exit_status()?.is_none() {
             tokio::time::sleep(POLL).await;
         }
-        self.replace(node).await
+        self.replace_primary(node).await
     }
 
     async fn rejoin(&mut self, node: usize) -> Result<()> {
-        self.copy(node, self.primary).await
+        self.reinitialize_standby(node, self.primary).await
     }
 
     fn agent_pids(&self, _node: usize) -> Vec<i32> {

@@ -35,7 +35,7 @@ pub struct Conditions {
 
 impl Conditions {
     /// Describes this machine in its current state.
-    pub fn here(postgres: &Path, patroni: Option<&Path>, runs: u32) -> Conditions {
+    pub fn detect(postgres: &Path, patroni: Option<&Path>, runs: u32) -> Conditions {
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let model = cpuinfo
             .lines()
@@ -65,6 +65,6 @@ impl Conditions {
 }
 
 fn version(program: &Path) -> Option<String> {
-    let said = Command::new(program).arg("--version").output().ok()?;
-    Some(String::from_utf8_lossy(&said.stdout).lines().next()?.to_owned())
+    let output = Command::new(program).arg("--version").output().ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned())
 }

@@ -29,9 +29,9 @@ pub async fn measure<S: System>(system: &S, samples: &mut Samples) -> Result<()>
             .collect()
     };
     let all: Vec<i32> = agents.iter().flatten().chain(&store).copied().collect();
-    let (began, before) = (Mono::now(), cpu(&all)?);
+    let (started, before) = (Mono::now(), cpu(&all)?);
     tokio::time::sleep(IDLE).await;
-    let (after, elapsed) = (cpu(&all)?, Mono::now().since(began).as_secs_f64() * 1000.0);
+    let (after, elapsed) = (cpu(&all)?, Mono::now().since(started).as_secs_f64() * 1000.0);
     let used = |pids: &[i32]| -> f64 {
         let ms = pids
             .iter()
@@ -41,26 +41,26 @@ pub async fn measure<S: System>(system: &S, samples: &mut Samples) -> Result<()>
     let memory = |pids: &[i32]| -> Result<(f64, f64)> {
         let each: Result<Vec<Footprint>> = pids.iter().map(|pid| Footprint::read(*pid)).collect();
         let each = each?;
-        let sum = |of: fn(&Footprint) -> u64| each.iter().map(|f| of(f) as f64).sum::<f64>() / MIB;
+        let sum = |field: fn(&Footprint) -> u64| each.iter().map(|f| field(f) as f64).sum::<f64>() / MIB;
         Ok((sum(|f| f.rss_bytes), sum(|f| f.pss_bytes)))
     };
     let per_node: Result<Vec<(f64, f64)>> = agents.iter().map(|pids| memory(pids)).collect();
     let per_node = per_node?;
-    let of_nodes = |values: Vec<f64>| median(&values);
+    let median_of = |values: Vec<f64>| median(&values);
     samples.add(
         "agent memory, resident",
         "MiB",
-        of_nodes(per_node.iter().map(|m| m.0).collect()),
+        median_of(per_node.iter().map(|m| m.0).collect()),
     );
     samples.add(
         "agent memory, proportional",
         "MiB",
-        of_nodes(per_node.iter().map(|m| m.1).collect()),
+        median_of(per_node.iter().map(|m| m.1).collect()),
     );
     samples.add(
         "agent processor, idle",
         "% of a core",
-        of_nodes(agents.iter().map(|pids| used(pids)).collect()),
+        median_of(agents.iter().map(|pids| used(pids)).collect()),
     );
     if !store.is_empty() {
         let (resident, proportional) = memory(&store)?;

@@ -11,9 +11,9 @@ use crate::sample::Samples;
 use crate::system::System;
 
 /// The duration of the test at each connection count.
-const STEP: Duration = Duration::from_secs(4);
+const STEP_DURATION: Duration = Duration::from_secs(4);
 /// A request that takes longer is counted as failed.
-const GIVE_UP: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends requests back to back over 1, 16 and 64 connections.
 ///
@@ -22,13 +22,13 @@ const GIVE_UP: Duration = Duration::from_secs(5);
 /// Fails if the endpoint answers no request.
 pub async fn measure<S: System>(address: SocketAddr, system: &S, samples: &mut Samples) -> Result<()> {
     for connections in [1_usize, 16, 64] {
-        let end = Instant::now() + STEP;
+        let end = Instant::now() + STEP_DURATION;
         let clients = (0..connections).map(|_| tokio::spawn(client(address, system.health_path(), end)));
         let (mut latencies, mut failed) = (Vec::new(), 0);
         for client in futures::future::join_all(clients).await {
-            let (mut seen, missed) = client.context("a load client panicked")?;
-            latencies.append(&mut seen);
-            failed += missed;
+            let (mut client_latencies, client_failures) = client.context("a load client panicked")?;
+            latencies.append(&mut client_latencies);
+            failed += client_failures;
         }
         if latencies.is_empty() {
             bail!("{address} answered none of {failed} requests");
@@ -39,7 +39,7 @@ pub async fn measure<S: System>(address: SocketAddr, system: &S, samples: &mut S
         samples.add(
             &name("requests/s"),
             "1/s",
-            latencies.len() as f64 / STEP.as_secs_f64(),
+            latencies.len() as f64 / STEP_DURATION.as_secs_f64(),
         );
         samples.add(&name("p99"), "ms", p99.as_secs_f64() * 1000.0);
         if failed > 0 {
@@ -55,9 +55,9 @@ async fn client(address: SocketAddr, path: &'static str, end: Instant) -> (Vec<D
     let (mut latencies, mut failed) = (Vec::new(), 0);
     let mut connection = None;
     while Instant::now() < end {
-        let began = Instant::now();
-        match tokio::time::timeout(GIVE_UP, exchange(&mut connection, address, path)).await {
-            Ok(Ok(200)) => latencies.push(began.elapsed()),
+        let started = Instant::now();
+        match tokio::time::timeout(REQUEST_TIMEOUT, exchange(&mut connection, address, path)).await {
+            Ok(Ok(200)) => latencies.push(started.elapsed()),
             _ => {
                 failed += 1;
                 connection = None;
@@ -86,7 +86,7 @@ async fn exchange(
         .get_mut()
         .write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes())
         .await?;
-    let (mut line, mut status, mut length, mut keep) = (String::new(), None, None, true);
+    let (mut line, mut status, mut length, mut keep_alive) = (String::new(), None, None, true);
     loop {
         line.clear();
         if stream.read_line(&mut line).await? == 0 {
@@ -97,12 +97,12 @@ async fn exchange(
             break;
         }
         if status.is_none() {
-            keep = text.starts_with("http/1.1");
+            keep_alive = text.starts_with("http/1.1");
             status = text.split(' ').nth(1).and_then(|code| code.parse().ok());
         } else if let Some(value) = text.strip_prefix("content-length:") {
             length = value.trim().parse::<usize>().ok();
         } else if text.starts_with("connection:") && text.contains("close") {
-            keep = false;
+            keep_alive = false;
         }
     }
     let mut body = Vec::new();
@@ -112,11 +112,11 @@ async fn exchange(
             stream.read_exact(&mut body).await?;
         }
         None => {
-            keep = false;
+            keep_alive = false;
             stream.read_to_end(&mut body).await?;
         }
     }
-    if keep {
+    if keep_alive {
         *connection = Some(stream);
     }
     status.context("no status")

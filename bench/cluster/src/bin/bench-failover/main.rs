@@ -12,7 +12,7 @@ mod clients;
 mod conditions;
 mod footprint;
 mod health_load;
-mod ours;
+mod pgctl;
 mod patroni;
 mod pgbench;
 mod report;
@@ -29,7 +29,7 @@ use clap::{Parser, ValueEnum};
 use lab::{Lab, binaries};
 
 use crate::bare::Bare;
-use crate::ours::Ours;
+use crate::pgctl::PgctlSystem;
 use crate::patroni::Patroni;
 use crate::pgbench::Pgbench;
 use crate::sample::Samples;
@@ -49,7 +49,7 @@ struct Args {
         value_enum,
         default_value = "pgctl,pgctl-fastest,bare,patroni"
     )]
-    systems: Vec<Contestant>,
+    systems: Vec<SystemKind>,
     /// Which scenarios are run.
     #[arg(long, value_delimiter = ',', value_enum, default_values_t = Scenario::value_variants().to_vec())]
     scenarios: Vec<Scenario>,
@@ -81,7 +81,7 @@ struct Args {
 
 /// A system with settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-enum Contestant {
+enum SystemKind {
     /// pgctl as it comes.
     Pgctl,
     /// Patroni as it comes.
@@ -103,11 +103,11 @@ enum Contestant {
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let done = tokio::select! {
-        done = compare(&args) => done,
+    let result = tokio::select! {
+        result = compare(&args) => result,
         why = lab::interrupted() => Err(why),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("bench-failover: {e:?}");
@@ -133,14 +133,14 @@ async fn compare(args: &Args) -> Result<()> {
     } else {
         None
     };
-    let mut conditions = conditions::Conditions::here(&postgres, patroni.as_deref(), args.runs);
+    let mut conditions = conditions::Conditions::detect(&postgres, patroni.as_deref(), args.runs);
     conditions.rounds = args.rounds;
     conditions.patroni_rounds = args.patroni_rounds;
     conditions.pgbench_per_second = args.pgbench;
     let mut samples = Samples::default();
     for run in 1..=args.runs {
-        for contestant in &args.systems {
-            eprintln!("== run {run} of {}: {}", args.runs, contestant.label());
+        for kind in &args.systems {
+            eprintln!("== run {run} of {}: {}", args.runs, kind.label());
             for data_nodes in [3, 2] {
                 let setup = Setup {
                     postgres: postgres.clone(),
@@ -151,7 +151,7 @@ async fn compare(args: &Args) -> Result<()> {
                     },
                     data_nodes,
                 };
-                measure(*contestant, args, &setup, patroni.as_deref(), &mut samples).await?;
+                measure(*kind, args, &setup, patroni.as_deref(), &mut samples).await?;
             }
             // Write after each system, so that an interrupted comparison keeps its results.
             report::write(&args.out, &conditions, &samples)?;
@@ -164,7 +164,7 @@ async fn compare(args: &Args) -> Result<()> {
 
 /// Runs the scenarios that apply to this system with this number of data nodes.
 async fn measure(
-    contestant: Contestant,
+    kind: SystemKind,
     args: &Args,
     setup: &Setup,
     patroni: Option<&Path>,
@@ -172,41 +172,41 @@ async fn measure(
 ) -> Result<()> {
     let mut scenarios = args.scenarios.clone();
     scenarios.retain(|scenario| (*scenario == Scenario::SilentStandby) == (setup.data_nodes == 2));
-    if contestant == Contestant::Bare {
+    if kind == SystemKind::Bare {
         scenarios.retain(|scenario| matches!(scenario, Scenario::Switchover | Scenario::PostmasterKill));
     }
     if scenarios.is_empty() {
         return Ok(());
     }
     let lab = Lab::with_hosts()?;
-    let rounds = args.patroni_rounds.filter(|_| contestant.is_patroni());
+    let rounds = args.patroni_rounds.filter(|_| kind.is_patroni());
     let plan = Plan {
         lab: lab.clone(),
         scenarios,
         frozen_for: Duration::from_secs(args.frozen_for),
         settle: Duration::from_secs(args.settle),
         rounds: rounds.unwrap_or(args.rounds),
-        pgbench: args.pgbench.map(|rate| Pgbench::beside(&setup.postgres, rate)),
+        pgbench: args.pgbench.map(|rate| Pgbench::new(&setup.postgres, rate)),
         postgres: setup.postgres.clone(),
     };
-    let profile = match contestant {
-        Contestant::Pgctl | Contestant::PgctlOpen => "default",
-        Contestant::PgctlFastest => "lan-fastest",
-        Contestant::PgctlFast => "lan-fast",
-        Contestant::PgctlWan => "wan",
-        Contestant::Bare => {
-            one(Bare::new(&lab, setup)?, contestant, &plan, samples).await;
+    let profile = match kind {
+        SystemKind::Pgctl | SystemKind::PgctlOpen => "default",
+        SystemKind::PgctlFastest => "lan-fastest",
+        SystemKind::PgctlFast => "lan-fast",
+        SystemKind::PgctlWan => "wan",
+        SystemKind::Bare => {
+            run_system(Bare::new(&lab, setup)?, kind, &plan, samples).await;
             return Ok(());
         }
-        Contestant::Patroni | Contestant::PatroniTight => {
-            let programs = patroni.context("Patroni is not installed")?;
-            let timing = match contestant {
-                Contestant::Patroni => patroni::Timing::Default,
+        SystemKind::Patroni | SystemKind::PatroniTight => {
+            let bin_dir = patroni.context("Patroni is not installed")?;
+            let timing = match kind {
+                SystemKind::Patroni => patroni::Timing::Default,
                 _ => patroni::Timing::Tightest,
             };
-            one(
-                Patroni::new(&lab, setup, programs, timing)?,
-                contestant,
+            run_system(
+                Patroni::new(&lab, setup, bin_dir, timing)?,
+                kind,
                 &plan,
                 samples,
             )
@@ -214,35 +214,35 @@ async fn measure(
             return Ok(());
         }
     };
-    let ours = Ours::new(&lab, setup, profile, contestant != Contestant::PgctlOpen)?;
-    one(ours, contestant, &plan, samples).await;
+    let pgctl_system = PgctlSystem::new(&lab, setup, profile, kind != SystemKind::PgctlOpen)?;
+    run_system(pgctl_system, kind, &plan, samples).await;
     Ok(())
 }
 
 /// Runs one system once. A failed scenario is recorded as a result and does not stop the comparison.
-async fn one<S: System>(system: S, contestant: Contestant, plan: &Plan, samples: &mut Samples) {
-    samples.of(contestant.label());
+async fn run_system<S: System>(system: S, kind: SystemKind, plan: &Plan, samples: &mut Samples) {
+    samples.set_system(kind.label());
     if let Err(e) = scenarios::run(system, plan, samples).await {
         eprintln!("   given up: {e:?}");
-        samples.failed(&format!("{e:#}"));
+        samples.record_failure(&format!("{e:#}"));
     }
 }
 
-impl Contestant {
+impl SystemKind {
     fn label(self) -> &'static str {
         match self {
-            Contestant::Pgctl => "pgctl",
-            Contestant::Patroni => "Patroni",
-            Contestant::PgctlOpen => "pgctl without a secret",
-            Contestant::Bare => "bare PostgreSQL",
-            Contestant::PgctlFastest => "pgctl lan-fastest",
-            Contestant::PgctlFast => "pgctl lan-fast",
-            Contestant::PgctlWan => "pgctl wan",
-            Contestant::PatroniTight => "Patroni 20/1/3",
+            SystemKind::Pgctl => "pgctl",
+            SystemKind::Patroni => "Patroni",
+            SystemKind::PgctlOpen => "pgctl without a secret",
+            SystemKind::Bare => "bare PostgreSQL",
+            SystemKind::PgctlFastest => "pgctl lan-fastest",
+            SystemKind::PgctlFast => "pgctl lan-fast",
+            SystemKind::PgctlWan => "pgctl wan",
+            SystemKind::PatroniTight => "Patroni 20/1/3",
         }
     }
 
     fn is_patroni(self) -> bool {
-        matches!(self, Contestant::Patroni | Contestant::PatroniTight)
+        matches!(self, SystemKind::Patroni | SystemKind::PatroniTight)
     }
 }

@@ -24,7 +24,7 @@ pub enum Timing {
 /// The Patroni nodes and one etcd, each on its own host.
 pub struct Patroni {
     lab: Lab,
-    programs: PathBuf,
+    bin_dir: PathBuf,
     timing: Timing,
     etcd: Host,
     etcd_address: SocketAddr,
@@ -44,7 +44,7 @@ const SCOPE: &str = "bench";
 
 impl Patroni {
     /// Creates a stopped cluster.
-    pub fn new(lab: &Lab, setup: &Setup, programs: &Path, timing: Timing) -> Result<Patroni> {
+    pub fn new(lab: &Lab, setup: &Setup, bin_dir: &Path, timing: Timing) -> Result<Patroni> {
         let etcd = lab.host("etcd")?;
         let (etcd_address, etcd_peer) = ((etcd.ip(), 2379).into(), (etcd.ip(), 2380).into());
         let mut nodes = Vec::new();
@@ -72,7 +72,7 @@ impl Patroni {
         }
         Ok(Patroni {
             lab: lab.clone(),
-            programs: programs.to_owned(),
+            bin_dir: bin_dir.to_owned(),
             timing,
             etcd,
             etcd_address,
@@ -105,14 +105,14 @@ impl Patroni {
         ];
         let log = self.lab.dir().join("etcd.log");
         let etcd = Path::new("/usr/bin/etcd");
-        let _runs_until_its_host_is_switched_off =
+        let _etcd_process =
             self.etcd.run(self.lab.servers_run_as(), &log, etcd, &args)?;
         wait_until("etcd is healthy", DEADLINE, || async {
-            let answer = http::get(self.etcd_address, "/health", Duration::from_secs(1)).await?;
-            if answer.body.contains("true") {
+            let response = http::get(self.etcd_address, "/health", Duration::from_secs(1)).await?;
+            if response.body.contains("true") {
                 Ok(())
             } else {
-                anyhow::bail!("it says {}", answer.body)
+                anyhow::bail!("it says {}", response.body)
             }
         })
         .await
@@ -121,7 +121,7 @@ impl Patroni {
 
     fn start_agent(&mut self, node: usize) -> Result<()> {
         let log = self.log(node);
-        let program = self.programs.join("patroni");
+        let program = self.bin_dir.join("patroni");
         let node = &mut self.nodes[node];
         let config = node.config.display().to_string();
         node.agent = Some(
@@ -162,8 +162,8 @@ impl System for Patroni {
 
     async fn in_sync(&self) -> Result<usize> {
         let primary = servers_in_sync(&self.servers()).await?;
-        let answer = http::get(self.nodes[primary].rest, "/primary", Duration::from_secs(2)).await?;
-        if answer.status != 200 {
+        let response = http::get(self.nodes[primary].rest, "/primary", Duration::from_secs(2)).await?;
+        if response.status != 200 {
             anyhow::bail!("p{} is in sync and does not say that it is primary", primary + 1);
         }
         Ok(primary)
@@ -205,7 +205,7 @@ impl System for Patroni {
 
     async fn switchover(&mut self, node: usize) -> Result<()> {
         let leader = format!("p{}", node + 1);
-        let mut command = tokio::process::Command::new(self.programs.join("patronictl"));
+        let mut command = tokio::process::Command::new(self.bin_dir.join("patronictl"));
         command.arg("-c").arg(&self.nodes[node].config).args([
             "switchover",
             SCOPE,
@@ -213,17 +213,17 @@ impl System for Patroni {
             &leader,
             "--force",
         ]);
-        let done = command.output().await.context("cannot run patronictl")?;
-        let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let output = command.output().await.context("cannot run patronictl")?;
+        let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         // Patroni stops waiting before a slow promotion completes. The caller waits for the new primary.
         let accepted = ["Successfully", "status unknown"]
             .iter()
-            .any(|text| said(&done.stdout).contains(*text));
-        if !done.status.success() || !accepted {
+            .any(|text| to_text(&output.stdout).contains(*text));
+        if !output.status.success() || !accepted {
             anyhow::bail!(
                 "patronictl switchover: {}{}",
-                said(&done.stdout),
-                said(&done.stderr)
+                to_text(&output.stdout),
+                to_text(&output.stderr)
             );
         }
         Ok(())

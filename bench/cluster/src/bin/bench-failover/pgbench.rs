@@ -10,9 +10,9 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 /// How long pgbench may take to fill its tables.
-const FILL: Duration = Duration::from_secs(60);
+const INIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before restarting pgbench, which exits when its server fails.
-const AGAIN: Duration = Duration::from_millis(50);
+const RESTART_DELAY: Duration = Duration::from_millis(50);
 
 /// The pgbench configuration.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ impl Drop for Load {
 
 impl Pgbench {
     /// Uses the pgbench in the given PostgreSQL binary directory.
-    pub fn beside(postgres: &Path, rate: u32) -> Pgbench {
+    pub fn new(postgres: &Path, rate: u32) -> Pgbench {
         Pgbench {
             program: postgres.join("pgbench"),
             rate,
@@ -48,14 +48,14 @@ impl Pgbench {
     ///
     /// Fails with pgbench's output if the initialization fails.
     pub async fn start(&self, servers: &[SocketAddr], primary: SocketAddr) -> Result<Load> {
-        let mut fill = self.command(&[primary]);
-        fill.args(["--initialize", "--scale=10", "--quiet"]);
-        let done = tokio::time::timeout(FILL, fill.output())
+        let mut init = self.command(&[primary]);
+        init.args(["--initialize", "--scale=10", "--quiet"]);
+        let output = tokio::time::timeout(INIT_TIMEOUT, init.output())
             .await
-            .with_context(|| format!("pgbench did not fill its tables within {FILL:?}"))?
+            .with_context(|| format!("pgbench did not fill its tables within {INIT_TIMEOUT:?}"))?
             .with_context(|| format!("cannot run {}", self.program.display()))?;
-        if !done.status.success() {
-            bail!("pgbench --initialize: {}", String::from_utf8_lossy(&done.stderr));
+        if !output.status.success() {
+            bail!("pgbench --initialize: {}", String::from_utf8_lossy(&output.stderr));
         }
         let mut run = self.command(servers);
         run.args(["--client=4", "--jobs=1", "--time=86400", "--no-vacuum"])
@@ -65,14 +65,14 @@ impl Pgbench {
         Ok(Load(tokio::spawn(async move {
             loop {
                 // Ignore the exit status. The measured clients use the same servers and detect any problem.
-                let _ended = run.status().await;
-                sleep(AGAIN).await;
+                let _status = run.status().await;
+                sleep(RESTART_DELAY).await;
             }
         })))
     }
 
     fn command(&self, servers: &[SocketAddr]) -> Command {
-        let list = |of: &dyn Fn(&SocketAddr) -> String| servers.iter().map(of).collect::<Vec<_>>().join(",");
+        let list = |format_server: &dyn Fn(&SocketAddr) -> String| servers.iter().map(format_server).collect::<Vec<_>>().join(",");
         let mut command = Command::new(&self.program);
         command
             .env("PGHOST", list(&|server| server.ip().to_string()))

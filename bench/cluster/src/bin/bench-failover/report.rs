@@ -18,7 +18,7 @@ const PAIRS: [(&str, &str); 5] = [
     ("pgctl wan", "Patroni"),
 ];
 /// With at least this many values, the table shows the 99th percentile next to the median.
-const MANY: usize = 20;
+const MIN_VALUES_FOR_P99: usize = 20;
 
 /// Writes all results collected so far.
 pub fn write(file: &Path, conditions: &Conditions, samples: &Samples) -> Result<()> {
@@ -51,16 +51,16 @@ pub fn write(file: &Path, conditions: &Conditions, samples: &Samples) -> Result<
 /// Prints medians side by side, each pair with its ratio.
 pub fn print(samples: &Samples) {
     let summaries = samples.summaries();
-    let took_part = |system: &str| summaries.iter().any(|summary| summary.system == system);
+    let was_measured = |system: &str| summaries.iter().any(|summary| summary.system == system);
     let systems: Vec<[&str; 2]> = PAIRS.map(|(ours, theirs)| [ours, theirs]).into();
     let is_compared = |system: &str| {
         systems
             .iter()
-            .any(|pair| pair.contains(&system) && pair.iter().all(|it| took_part(it)))
+            .any(|pair| pair.contains(&system) && pair.iter().all(|it| was_measured(it)))
     };
     // A pair is shown if it is complete, or if one of its systems would otherwise be missing.
     let is_shown = |pair: &&[&str; 2]| {
-        pair.iter().all(|it| took_part(it)) || pair.iter().any(|it| took_part(it) && !is_compared(it))
+        pair.iter().all(|it| was_measured(it)) || pair.iter().any(|it| was_measured(it) && !is_compared(it))
     };
     let systems: Vec<[&str; 2]> = systems.iter().filter(is_shown).copied().collect();
     print!("{:52}", "median (p99)");
@@ -115,7 +115,7 @@ fn cell(summaries: &[Summary], measure: &str, system: &str) -> String {
     };
     let digits = if summary.median < 10.0 { 2 } else { 0 };
     let at_least = if summary.at_least { "≥ " } else { "" };
-    let tail = if summary.values.len() < MANY {
+    let tail = if summary.values.len() < MIN_VALUES_FOR_P99 {
         String::new()
     } else {
         format!(" ({:.digits$})", summary.p99)

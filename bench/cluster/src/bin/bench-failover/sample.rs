@@ -26,7 +26,7 @@ pub struct Samples {
 
 impl Samples {
     /// Sets the system that subsequent values belong to.
-    pub fn of(&mut self, system: &str) {
+    pub fn set_system(&mut self, system: &str) {
         system.clone_into(&mut self.system);
     }
 
@@ -55,7 +55,7 @@ impl Samples {
     }
 
     /// Records that a run failed.
-    pub fn failed(&mut self, why: &str) {
+    pub fn record_failure(&mut self, why: &str) {
         self.failures.push((self.system.clone(), why.to_owned()));
     }
 
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians() {
+    fn median_of_odd_even_and_empty_lists() {
         assert_eq!(median(&[3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(&[4.0, 1.0, 2.0, 3.0]), 2.5);
         assert!(median(&[]).is_nan());
@@ -153,10 +153,10 @@ mod tests {
     #[test]
     fn samples_are_grouped_by_system_and_measure() {
         let mut samples = Samples::default();
-        samples.of("a");
+        samples.set_system("a");
         samples.add("x", "ms", 1.0);
         samples.add_at_least("x", "ms", 3.0);
-        samples.of("b");
+        samples.set_system("b");
         samples.add("x", "ms", 9.0);
         let summaries = samples.summaries();
         assert_eq!(summaries.len(), 2);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use lab::{End, History, Lab, Mono, Target, Verdict, Writer, WriterOptions, verify, wait_until};
+use lab::{NetworkEndpoint, History, Lab, Mono, Target, Verdict, Writer, WriterOptions, verify, wait_until};
 use nix::sys::signal::Signal;
 
 use crate::clients::Clients;
@@ -16,9 +16,9 @@ use crate::system::System;
 use crate::{busy, footprint, health_load};
 
 /// The timeout for any step. The slowest known step takes well under a minute.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 /// The number of rows to acknowledge before and after a fault, so that the fault hits active clients.
-const SWING: u64 = 100;
+const WARMUP_ROWS: u64 = 100;
 /// Transactions per second in the busy scenario, unless `--pgbench` is given.
 const BUSY_RATE: u32 = 200;
 
@@ -65,21 +65,21 @@ pub struct Plan {
 ///
 /// # Errors
 ///
-/// Fails if a step takes longer than [`PATIENCE`]. The error includes the tails of the system's logs.
+/// Fails if a step takes longer than [`TIMEOUT`]. The error includes the tails of the system's logs.
 pub async fn run<S: System>(mut system: S, plan: &Plan, samples: &mut Samples) -> Result<()> {
-    let done = run_all(&mut system, plan, samples).await;
-    done.with_context(|| format!("the logs end with:\n{}", system.logs()))
+    let result = run_all(&mut system, plan, samples).await;
+    result.with_context(|| format!("the logs end with:\n{}", system.logs()))
 }
 
 async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) -> Result<()> {
-    let began = Mono::now();
+    let started = Mono::now();
     system.start().await?;
     let primary = in_sync(system).await?;
     if system.servers().len() == 3 {
         samples.add(
             "nothing to three nodes in sync",
             "ms",
-            ms(Mono::now().since(began)),
+            ms(Mono::now().since(started)),
         );
     }
     Writer::prepare(system.servers()[primary]).await?;
@@ -102,9 +102,9 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
         (0..rounds).map(move |_| scenario)
     });
     for scenario in rounds {
-        if let Err(e) = one(*scenario, system, plan, samples).await {
+        if let Err(e) = run_scenario(*scenario, system, plan, samples).await {
             eprintln!("   {scenario:?} failed: {e:#}");
-            samples.failed(&format!("{scenario:?}: {e:#}"));
+            samples.record_failure(&format!("{scenario:?}: {e:#}"));
             // Continue with the next scenario if the system recovers automatically.
             in_sync(system)
                 .await
@@ -114,7 +114,7 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
     Ok(())
 }
 
-async fn one<S: System>(
+async fn run_scenario<S: System>(
     scenario: Scenario,
     system: &mut S,
     plan: &Plan,
@@ -150,7 +150,7 @@ async fn one<S: System>(
 }
 
 async fn in_sync<S: System>(system: &S) -> Result<usize> {
-    wait_until("all three are in sync", PATIENCE, || system.in_sync()).await
+    wait_until("all three are in sync", TIMEOUT, || system.in_sync()).await
 }
 
 async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
@@ -168,7 +168,7 @@ async fn compare_busy<S: System>(system: &mut S, plan: &Plan, samples: &mut Samp
     let _load = match plan.pgbench {
         Some(_) => None,
         None => Some(
-            Pgbench::beside(&plan.postgres, BUSY_RATE)
+            Pgbench::new(&plan.postgres, BUSY_RATE)
                 .start(&servers, primary)
                 .await?,
         ),
@@ -206,38 +206,38 @@ async fn change_primary<S: System>(
 
 async fn switchover<S: System>(label: &str, system: &mut S, samples: &mut Samples) -> Result<f64> {
     let old = in_sync(system).await?;
-    let clients = in_full_swing(system).await?;
-    let ordered = Mono::now();
+    let clients = start_warm_clients(system).await?;
+    let requested = Mono::now();
     system.switchover(old).await?;
     let ended = Mono::now();
-    clients.wait_for_another_primary(old, PATIENCE).await?;
-    let resumed = clients.wait_for_acks(SWING, PATIENCE).await?;
+    clients.wait_for_another_primary(old, TIMEOUT).await?;
+    let resumed = clients.wait_for_acks(WARMUP_ROWS, TIMEOUT).await?;
     system.rejoin(old).await?;
     let new = in_sync(system).await?;
     let history = clients.stop().await?;
-    let gap = ms(history.longest_gap_between(ordered, resumed).length());
+    let gap = ms(history.longest_gap_between(requested, resumed).length());
     samples.add(&format!("{label}: write gap"), "ms", gap);
-    samples.add(&format!("{label}: command"), "ms", ms(ended.since(ordered)));
-    judge(label, system, new, &history, samples).await?;
+    samples.add(&format!("{label}: command"), "ms", ms(ended.since(requested)));
+    check_history(label, system, new, &history, samples).await?;
     Ok(gap)
 }
 
 async fn postmaster_kill<S: System>(system: &mut S, samples: &mut Samples) -> Result<()> {
     let old = in_sync(system).await?;
-    let clients = in_full_swing(system).await?;
+    let clients = start_warm_clients(system).await?;
     let killed = system.kill_postmaster(old).await?;
-    let resumed = clients.wait_for_acks(SWING, PATIENCE).await?;
+    let resumed = clients.wait_for_acks(WARMUP_ROWS, TIMEOUT).await?;
     system.rejoin(old).await?;
     let new = in_sync(system).await?;
     let history = clients.stop().await?;
     let gap = ms(history.longest_gap_between(killed, resumed).length());
     samples.add("postmaster kill: write gap", "ms", gap);
-    judge("postmaster kill", system, new, &history, samples).await
+    check_history("postmaster kill", system, new, &history, samples).await
 }
 
 /// Drops the node's packets first, because the kernel would reset the connections of killed processes.
 fn power_off<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<Mono> {
-    plan.lab.network()?.cut(system.host(node).end()?, End::Any)?;
+    plan.lab.network()?.cut(system.host(node).endpoint()?, NetworkEndpoint::Any)?;
     system.power_off(node)
 }
 
@@ -253,9 +253,9 @@ async fn node_kill<S: System>(
     samples: &mut Samples,
 ) -> Result<f64> {
     let old = in_sync(system).await?;
-    let clients = in_full_swing(system).await?;
+    let clients = start_warm_clients(system).await?;
     let cut = power_off(system, old, plan)?;
-    let resumed = clients.wait_for_acks(SWING, PATIENCE).await;
+    let resumed = clients.wait_for_acks(WARMUP_ROWS, TIMEOUT).await;
     let restored = Mono::now();
     power_on(system, old, plan).await?;
     let (resumed, new) = (resumed?, in_sync(system).await?);
@@ -267,7 +267,7 @@ async fn node_kill<S: System>(
     let history = clients.stop().await?;
     let gap = ms(history.longest_gap_between(cut, resumed).length());
     samples.add(&format!("{label}: write gap"), "ms", gap);
-    judge(label, system, new, &history, samples).await?;
+    check_history(label, system, new, &history, samples).await?;
     Ok(gap)
 }
 
@@ -276,13 +276,13 @@ async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Sa
     let standby = 1 - primary;
     empty_table(system, primary).await?;
     let options = WriterOptions {
-        statement: PATIENCE,
+        statement: TIMEOUT,
         ..WriterOptions::default()
     };
     let writer = Writer::start(Target::One(system.servers()[primary]), options);
-    writer.wait_for_acks(SWING, PATIENCE).await?;
+    writer.wait_for_acks(WARMUP_ROWS, TIMEOUT).await?;
     let cut = power_off(system, standby, plan)?;
-    let resumed = writer.wait_for_acks(SWING, PATIENCE).await;
+    let resumed = writer.wait_for_acks(WARMUP_ROWS, TIMEOUT).await;
     let history = writer.stop().await;
     power_on(system, standby, plan).await?;
     resumed?;
@@ -291,7 +291,7 @@ async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Sa
         "ms",
         ms(history.longest_gap(cut).length()),
     );
-    judge(
+    check_history(
         "silent standby",
         system,
         in_sync(system).await?,
@@ -303,28 +303,28 @@ async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Sa
 
 /// Freezes the primary's agent. Some clients stay pinned to the old primary, and the others search for a writable
 /// server as usual.
-async fn agent_frozen<S: System>(system: &mut S, watch: Duration, samples: &mut Samples) -> Result<()> {
-    const STAYING: u32 = 100;
+async fn agent_frozen<S: System>(system: &mut S, duration: Duration, samples: &mut Samples) -> Result<()> {
+    const FIRST_PINNED_CLIENT: u32 = 100;
     let old = in_sync(system).await?;
     let servers = system.servers();
-    let elsewhere = Target::Hosts(
+    let other_servers = Target::Hosts(
         (0..servers.len())
             .filter(|i| *i != old)
             .map(|i| servers[i])
             .collect(),
     );
     empty_table(system, old).await?;
-    let staying = Writer::start(
+    let pinned = Writer::start(
         Target::One(servers[old]),
         WriterOptions {
             clients: 2,
-            first_client: STAYING,
+            first_client: FIRST_PINNED_CLIENT,
             ..WriterOptions::default()
         },
     );
-    staying.wait_for_acks(SWING, PATIENCE).await?;
-    let looking = Writer::start(
-        elsewhere,
+    pinned.wait_for_acks(WARMUP_ROWS, TIMEOUT).await?;
+    let roaming = Writer::start(
+        other_servers,
         WriterOptions {
             clients: 2,
             ..WriterOptions::default()
@@ -332,13 +332,13 @@ async fn agent_frozen<S: System>(system: &mut S, watch: Duration, samples: &mut 
     );
 
     let frozen = system.signal_agent(old, Signal::SIGSTOP)?;
-    let end = tokio::time::Instant::now() + watch;
+    let end = tokio::time::Instant::now() + duration;
     // Observe for the whole duration even after a failover, to see whether the old primary still acknowledges writes.
     tokio::time::sleep_until(end).await;
     system.signal_agent(old, Signal::SIGCONT)?;
     let thawed = Mono::now();
     let new = in_sync(system).await?;
-    let (staying, looking) = (staying.stop().await, looking.stop().await);
+    let (pinned, roaming) = (pinned.stop().await, roaming.stop().await);
 
     let while_frozen = |history: &History| {
         let acks = history
@@ -347,38 +347,38 @@ async fn agent_frozen<S: System>(system: &mut S, watch: Duration, samples: &mut 
             .filter(|ack| ack.acked > frozen && ack.acked < thawed);
         acks.map(|ack| ack.acked).collect::<Vec<_>>()
     };
-    let (old_acks, new_acks) = (while_frozen(&staying), while_frozen(&looking));
-    let last_of_old = old_acks.last().copied().unwrap_or(frozen);
+    let (old_acks, new_acks) = (while_frozen(&pinned), while_frozen(&roaming));
+    let last_old_ack = old_acks.last().copied().unwrap_or(frozen);
     let measure = "agent frozen: old primary acknowledged for";
     // The old primary was still acknowledging writes at the end, so the value is only a lower bound.
-    if thawed.since(last_of_old) < Duration::from_secs(2) {
-        samples.add_at_least(measure, "ms", ms(last_of_old.since(frozen)));
+    if thawed.since(last_old_ack) < Duration::from_secs(2) {
+        samples.add_at_least(measure, "ms", ms(last_old_ack.since(frozen)));
     } else {
-        samples.add(measure, "ms", ms(last_of_old.since(frozen)));
+        samples.add(measure, "ms", ms(last_old_ack.since(frozen)));
     }
     let measure = "agent frozen: first row on another primary after";
     match new_acks.first() {
         Some(first) => samples.add(measure, "ms", ms(first.since(frozen))),
-        None => samples.add_at_least(measure, "ms", ms(watch)),
+        None => samples.add_at_least(measure, "ms", ms(duration)),
     }
-    let both = new_acks
+    let overlap = new_acks
         .first()
-        .map_or(Duration::ZERO, |first| last_of_old.since(*first));
-    samples.add("agent frozen: two primaries acknowledged for", "ms", ms(both));
+        .map_or(Duration::ZERO, |first| last_old_ack.since(*first));
+    samples.add("agent frozen: two primaries acknowledged for", "ms", ms(overlap));
 
-    let mut all = looking;
-    all.acks.extend(staying.acks);
-    all.unknown.extend(staying.unknown);
+    let mut all = roaming;
+    all.acks.extend(pinned.acks);
+    all.unknown.extend(pinned.unknown);
     let verdict = verify(system.servers()[new], &all).await?;
     count_lost("agent frozen", &verdict, samples);
     empty_table(system, new).await
 }
 
-/// Empties the table, starts the clients and waits until they have written [`SWING`] rows.
-async fn in_full_swing<S: System>(system: &S) -> Result<Clients> {
+/// Empties the table, starts the clients and waits until they have written [`WARMUP_ROWS`] rows.
+async fn start_warm_clients<S: System>(system: &S) -> Result<Clients> {
     empty_table(system, in_sync(system).await?).await?;
     let clients = Clients::start(system.servers());
-    clients.wait_for_acks(SWING, PATIENCE).await?;
+    clients.wait_for_acks(WARMUP_ROWS, TIMEOUT).await?;
     Ok(clients)
 }
 
@@ -388,30 +388,30 @@ async fn empty_table<S: System>(system: &S, primary: usize) -> Result<()> {
         .map(drop)
 }
 
-async fn judge<S: System>(
-    what: &str,
+async fn check_history<S: System>(
+    label: &str,
     system: &S,
     primary: usize,
     history: &History,
     samples: &mut Samples,
 ) -> Result<()> {
     let verdict = verify(system.servers()[primary], history).await?;
-    count_lost(what, &verdict, samples);
-    let two = history.two_writers().is_some();
-    samples.add(&format!("{what}: two writers seen"), "", f64::from(u8::from(two)));
+    count_lost(label, &verdict, samples);
+    let two_writers_seen = history.two_writers().is_some();
+    samples.add(&format!("{label}: two writers seen"), "", f64::from(u8::from(two_writers_seen)));
     Ok(())
 }
 
-fn count_lost(what: &str, verdict: &Verdict, samples: &mut Samples) {
+fn count_lost(label: &str, verdict: &Verdict, samples: &mut Samples) {
     samples.add(
-        &format!("{what}: acknowledged rows lost"),
+        &format!("{label}: acknowledged rows lost"),
         "rows",
         verdict.lost.len() as f64,
     );
     if !verdict.duplicates.is_empty() || !verdict.never_sent.is_empty() {
-        let (doubled, made_up) = (verdict.duplicates.len(), verdict.never_sent.len());
-        samples.failed(&format!(
-            "{what}: {doubled} rows were doubled, {made_up} rows were made up"
+        let (duplicated, fabricated) = (verdict.duplicates.len(), verdict.never_sent.len());
+        samples.record_failure(&format!(
+            "{label}: {duplicated} rows were doubled, {fabricated} rows were made up"
         ));
     }
 }

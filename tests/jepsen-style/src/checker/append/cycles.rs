@@ -1,94 +1,94 @@
 //! Finds dependency cycles and classifies them as anomalies.
 
-use super::graph::{Graph, History, Why};
+use super::graph::{Graph, History, Dependency};
 use crate::checker::Finding;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
-/// A kind of cycle: one edge of kind `with`, and otherwise only edges of the kinds in `back`.
+/// A kind of cycle: one edge of kind `required_edge`, and otherwise only edges of the kinds in `other_edges`.
 struct Anomaly {
     name: &'static str,
-    with: Why,
-    back: &'static [Why],
+    required_edge: Dependency,
+    other_edges: &'static [Dependency],
 }
 
 /// Ordered from most to least severe. Only the first kind found is reported.
 const ANOMALIES: [Anomaly; 8] = [
     Anomaly {
         name: "G0",
-        with: Why::Ww,
-        back: &[Why::Ww],
+        required_edge: Dependency::Ww,
+        other_edges: &[Dependency::Ww],
     },
     Anomaly {
         name: "G1c",
-        with: Why::Wr,
-        back: &[Why::Ww, Why::Wr],
+        required_edge: Dependency::Wr,
+        other_edges: &[Dependency::Ww, Dependency::Wr],
     },
     Anomaly {
         name: "G-single",
-        with: Why::Rw,
-        back: &[Why::Ww, Why::Wr],
+        required_edge: Dependency::Rw,
+        other_edges: &[Dependency::Ww, Dependency::Wr],
     },
     Anomaly {
         name: "G2",
-        with: Why::Rw,
-        back: &[Why::Ww, Why::Wr, Why::Rw],
+        required_edge: Dependency::Rw,
+        other_edges: &[Dependency::Ww, Dependency::Wr, Dependency::Rw],
     },
     Anomaly {
         name: "G0 in real time",
-        with: Why::Ww,
-        back: &[Why::Ww, Why::RealTime],
+        required_edge: Dependency::Ww,
+        other_edges: &[Dependency::Ww, Dependency::RealTime],
     },
     Anomaly {
         name: "G1c in real time",
-        with: Why::Wr,
-        back: &[Why::Ww, Why::Wr, Why::RealTime],
+        required_edge: Dependency::Wr,
+        other_edges: &[Dependency::Ww, Dependency::Wr, Dependency::RealTime],
     },
     Anomaly {
         name: "G-single in real time",
-        with: Why::Rw,
-        back: &[Why::Ww, Why::Wr, Why::RealTime],
+        required_edge: Dependency::Rw,
+        other_edges: &[Dependency::Ww, Dependency::Wr, Dependency::RealTime],
     },
     Anomaly {
         name: "G2 in real time",
-        with: Why::Rw,
-        back: &[Why::Ww, Why::Wr, Why::Rw, Why::RealTime],
+        required_edge: Dependency::Rw,
+        other_edges: &[Dependency::Ww, Dependency::Wr, Dependency::Rw, Dependency::RealTime],
     },
 ];
 
 /// How many cycles of one kind to examine when searching for the shortest.
-const TRIES: usize = 50;
+const MAX_CYCLES_EXAMINED: usize = 50;
 
 /// Reports the most severe kind of cycle, with the shortest example found.
 pub fn find(history: &History, finding: &mut Finding) {
     let graph = Graph::new(history);
-    let edges = |why| graph.edges.iter().flatten().filter(|(_, w)| *w == why).count() as u64;
-    for (name, why) in [("ww", Why::Ww), ("wr", Why::Wr), ("rw", Why::Rw)] {
-        finding.figures.insert(name, edges(why));
+    let edges = |dependency| graph.edges.iter().flatten().filter(|(_, w)| *w == dependency).count() as u64;
+    for (name, dependency) in [("ww", Dependency::Ww), ("wr", Dependency::Wr), ("rw", Dependency::Rw)] {
+        finding.figures.insert(name, edges(dependency));
     }
     for anomaly in &ANOMALIES {
-        if let Some(cycle) = example(&graph, anomaly) {
-            finding.violated(format!("{}: {}", anomaly.name, told(history, &cycle)));
+        if let Some(cycle) = shortest_cycle(&graph, anomaly) {
+            finding.violated(format!("{}: {}", anomaly.name, describe_cycle(history, &cycle)));
             return;
         }
     }
 }
 
-fn example(graph: &Graph, anomaly: &Anomaly) -> Option<Vec<(usize, Why)>> {
-    let allowed = |why| why == anomaly.with || anomaly.back.contains(&why);
-    let mut shortest: Option<Vec<(usize, Why)>> = None;
+fn shortest_cycle(graph: &Graph, anomaly: &Anomaly) -> Option<Vec<(usize, Dependency)>> {
+    let allowed = |dependency| dependency == anomaly.required_edge || anomaly.other_edges.contains(&dependency);
+    let mut shortest: Option<Vec<(usize, Dependency)>> = None;
     let mut tries = 0;
-    for knot in graph.knots(allowed) {
-        let knot: BTreeSet<usize> = knot.into_iter().collect();
-        for from in &knot {
-            for (to, why) in &graph.edges[*from] {
-                if *why != anomaly.with || !knot.contains(to) || tries == TRIES {
+    for component in graph.strongly_connected_components(allowed) {
+        let component: BTreeSet<usize> = component.into_iter().collect();
+        for from in &component {
+            for (to, dependency) in &graph.edges[*from] {
+                if *dependency != anomaly.required_edge || !component.contains(to) || tries == MAX_CYCLES_EXAMINED {
                     continue;
                 }
                 tries += 1;
-                if let Some(path) = path(graph, *to, *from, &knot, anomaly.back)
-                    && shortest.as_ref().is_none_or(|known| path.len() + 1 < known.len())
+                if let Some(path) = shortest_path(graph, *to, *from, &component, anomaly.other_edges)
+                    && shortest.as_ref().is_none_or(|best| path.len() + 1 < best.len())
                 {
-                    let mut cycle = vec![(*from, *why)];
+                    let mut cycle = vec![(*from, *dependency)];
                     cycle.extend(path);
                     shortest = Some(cycle);
                 }
@@ -100,30 +100,30 @@ fn example(graph: &Graph, anomaly: &Anomaly) -> Option<Vec<(usize, Why)>> {
 
 /// Returns the shortest path between two nodes of a strongly connected component. Each node is paired with the kind of
 /// its outgoing edge.
-fn path(
+fn shortest_path(
     graph: &Graph,
     from: usize,
     to: usize,
-    knot: &BTreeSet<usize>,
-    allowed: &[Why],
-) -> Option<Vec<(usize, Why)>> {
-    let mut came: HashMap<usize, (usize, Why)> = HashMap::new();
+    component: &BTreeSet<usize>,
+    allowed: &[Dependency],
+) -> Option<Vec<(usize, Dependency)>> {
+    let mut predecessor: HashMap<usize, (usize, Dependency)> = HashMap::new();
     let mut queue = VecDeque::from([from]);
     while let Some(node) = queue.pop_front() {
         if node == to {
             let mut path = Vec::new();
             let mut at = to;
             while at != from {
-                let (before, why) = came.get(&at).copied()?;
-                path.push((before, why));
+                let (before, dependency) = predecessor.get(&at).copied()?;
+                path.push((before, dependency));
                 at = before;
             }
             path.reverse();
             return Some(path);
         }
-        for (next, why) in &graph.edges[node] {
-            if allowed.contains(why) && knot.contains(next) && *next != from && !came.contains_key(next) {
-                came.insert(*next, (node, *why));
+        for (next, dependency) in &graph.edges[node] {
+            if allowed.contains(dependency) && component.contains(next) && *next != from && !predecessor.contains_key(next) {
+                predecessor.insert(*next, (node, *dependency));
                 queue.push_back(*next);
             }
         }
@@ -132,11 +132,11 @@ fn path(
 }
 
 /// Formats a cycle as `c1/4 [...] -Ww-> c2/7 [...] -Rw-> (back to the first)`, omitting the time nodes.
-fn told(history: &History, cycle: &[(usize, Why)]) -> String {
+fn describe_cycle(history: &History, cycle: &[(usize, Dependency)]) -> String {
     let mut text = String::new();
-    for (node, why) in cycle {
+    for (node, dependency) in cycle {
         if let Some(txn) = history.txns.get(*node) {
-            text.push_str(&format!("{} {:?} -{why:?}-> ", txn.who, txn.steps));
+            text.push_str(&format!("{} {:?} -{dependency:?}-> ", txn.label, txn.steps));
         }
     }
     text + "(back to the first)"

@@ -1,11 +1,11 @@
 //! The dependency graph between transactions.
 
-use super::{End, Nanos, Txn};
+use super::{TxnOutcome, Nanos, Txn};
 use std::collections::{BTreeMap, HashMap};
 
 /// The reason why one transaction precedes another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Why {
+pub enum Dependency {
     /// The first appended the element before the second's.
     Ww,
     /// The first appended the last element that the second read.
@@ -25,7 +25,7 @@ pub struct History<'a> {
 
 /// The outgoing edges of each node. The first nodes are the transactions, and the rest are time nodes.
 pub struct Graph {
-    pub edges: Vec<Vec<(usize, Why)>>,
+    pub edges: Vec<Vec<(usize, Dependency)>>,
 }
 
 impl Graph {
@@ -33,8 +33,8 @@ impl Graph {
         let mut graph = Graph {
             edges: vec![Vec::new(); history.txns.len()],
         };
-        graph.lists(history);
-        graph.real_time(history.txns);
+        graph.add_list_edges(history);
+        graph.add_real_time_edges(history.txns);
         for edges in &mut graph.edges {
             edges.sort_unstable();
             edges.dedup();
@@ -42,20 +42,20 @@ impl Graph {
         graph
     }
 
-    fn add(&mut self, from: usize, to: usize, why: Why) {
+    fn add(&mut self, from: usize, to: usize, dependency: Dependency) {
         if from != to {
-            self.edges[from].push((to, why));
+            self.edges[from].push((to, dependency));
         }
     }
 
-    fn lists(&mut self, history: &History) {
+    fn add_list_edges(&mut self, history: &History) {
         let writer = |list: u32, element: Option<&u64>| {
             element.and_then(|element| history.appended.get(&(list, *element)).copied())
         };
         for (list, elements) in history.orders {
             for pair in elements.windows(2) {
-                if let (Some(first), Some(then)) = (writer(*list, pair.first()), writer(*list, pair.get(1))) {
-                    self.add(first, then, Why::Ww);
+                if let (Some(first), Some(second)) = (writer(*list, pair.first()), writer(*list, pair.get(1))) {
+                    self.add(first, second, Dependency::Ww);
                 }
             }
         }
@@ -63,18 +63,18 @@ impl Graph {
             .txns
             .iter()
             .enumerate()
-            .filter(|(_, txn)| txn.end == End::Committed);
+            .filter(|(_, txn)| txn.outcome == TxnOutcome::Committed);
         for (reader, txn) in committed {
             for (list, elements) in txn.reads() {
                 if let Some(before) = writer(list, elements.last()) {
-                    self.add(before, reader, Why::Wr);
+                    self.add(before, reader, Dependency::Wr);
                 }
                 let next = history
                     .orders
                     .get(&list)
-                    .and_then(|whole| whole.get(elements.len()));
+                    .and_then(|order| order.get(elements.len()));
                 if let Some(after) = writer(list, next) {
-                    self.add(reader, after, Why::Rw);
+                    self.add(reader, after, Dependency::Rw);
                 }
             }
         }
@@ -83,35 +83,35 @@ impl Graph {
     /// Adds the real-time order. One edge per pair would be quadratic, so this uses a chain of time nodes. Each
     /// transaction points to the node for its end, and each time node points to the next and to the transactions that
     /// began after it.
-    fn real_time(&mut self, txns: &[Txn]) {
+    fn add_real_time_edges(&mut self, txns: &[Txn]) {
         let mut ends: Vec<(Nanos, usize)> = txns
             .iter()
             .enumerate()
-            .filter(|(_, txn)| txn.end == End::Committed)
+            .filter(|(_, txn)| txn.outcome == TxnOutcome::Committed)
             .map(|(index, txn)| (txn.returned, index))
             .collect();
         ends.sort_unstable();
         let first = self.edges.len();
         self.edges.extend((0..ends.len()).map(|_| Vec::new()));
         for (i, (_, txn)) in ends.iter().enumerate() {
-            self.edges[*txn].push((first + i, Why::RealTime));
+            self.edges[*txn].push((first + i, Dependency::RealTime));
             if i + 1 < ends.len() {
-                self.edges[first + i].push((first + i + 1, Why::RealTime));
+                self.edges[first + i].push((first + i + 1, Dependency::RealTime));
             }
         }
         for (index, txn) in txns.iter().enumerate() {
             let before = ends.partition_point(|(end, _)| *end < txn.invoked);
             if before > 0 {
-                self.edges[first + before - 1].push((index, Why::RealTime));
+                self.edges[first + before - 1].push((index, Dependency::RealTime));
             }
         }
     }
 
     /// Returns the strongly connected components with more than one node, using only the edges that `allowed` accepts.
     /// This is Tarjan's algorithm without recursion.
-    pub fn knots(&self, allowed: impl Fn(Why) -> bool) -> Vec<Vec<usize>> {
+    pub fn strongly_connected_components(&self, allowed: impl Fn(Dependency) -> bool) -> Vec<Vec<usize>> {
         let mut tarjan = Tarjan::new(self.edges.len());
-        let mut knots = Vec::new();
+        let mut components = Vec::new();
         for root in 0..self.edges.len() {
             if tarjan.seen(root) {
                 continue;
@@ -120,27 +120,27 @@ impl Graph {
             tarjan.enter(root);
             while let Some((node, edge)) = work.pop() {
                 let mut descend = None;
-                for (offset, (to, why)) in self.edges[node].iter().enumerate().skip(edge) {
-                    if !allowed(*why) {
+                for (offset, (to, dependency)) in self.edges[node].iter().enumerate().skip(edge) {
+                    if !allowed(*dependency) {
                         continue;
                     }
                     if !tarjan.seen(*to) {
                         descend = Some((offset, *to));
                         break;
                     }
-                    tarjan.leads_to(node, *to);
+                    tarjan.update_lowlink(node, *to);
                 }
                 if let Some((offset, to)) = descend {
                     // Revisit this edge after the descent, when the lowlink of `to` is known.
                     work.push((node, offset));
                     work.push((to, 0));
                     tarjan.enter(to);
-                } else if let Some(knot) = tarjan.leave(node) {
-                    knots.push(knot);
+                } else if let Some(component) = tarjan.leave(node) {
+                    components.push(component);
                 }
             }
         }
-        knots
+        components
     }
 }
 
@@ -175,7 +175,7 @@ impl Tarjan {
         self.on_stack[node] = true;
     }
 
-    fn leads_to(&mut self, node: usize, to: usize) {
+    fn update_lowlink(&mut self, node: usize, to: usize) {
         if self.on_stack[to] {
             self.low[node] = self.low[node].min(self.low[to]);
         }
@@ -187,10 +187,10 @@ impl Tarjan {
             return None;
         }
         let start = self.stack.iter().rposition(|member| *member == node)?;
-        let knot = self.stack.split_off(start);
-        for member in &knot {
+        let component = self.stack.split_off(start);
+        for member in &component {
             self.on_stack[*member] = false;
         }
-        (knot.len() > 1).then_some(knot)
+        (component.len() > 1).then_some(component)
     }
 }

@@ -28,7 +28,7 @@ pub enum Step {
 
 /// How a transaction ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum TxnOutcome {
     /// The commit was acknowledged.
     Committed,
     /// `COMMIT` was never sent.
@@ -41,14 +41,14 @@ pub enum End {
 #[derive(Clone, Debug)]
 pub struct Txn {
     /// Identifies the transaction in messages.
-    pub who: String,
+    pub label: String,
     /// The appends and the reads with their results.
     pub steps: Vec<Step>,
     /// How the transaction ended.
-    pub end: End,
+    pub outcome: TxnOutcome,
     /// The time just before the first step was sent.
     pub invoked: Nanos,
-    /// The time at which the commit was acknowledged. Meaningful only for [`End::Committed`].
+    /// The time at which the commit was acknowledged. Meaningful only for [`TxnOutcome::Committed`].
     pub returned: Nanos,
 }
 
@@ -69,14 +69,14 @@ impl Txn {
 }
 
 /// Checks all transactions of a run against each other and against the final lists.
-pub fn check(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) -> Finding {
-    let count = |end| txns.iter().filter(|txn| txn.end == end).count() as u64;
-    let mut finding = Finding::new("list append", count(End::Committed));
+pub fn check(txns: &[Txn], final_lists: &BTreeMap<u32, Vec<u64>>) -> Finding {
+    let count = |end| txns.iter().filter(|txn| txn.outcome == end).count() as u64;
+    let mut finding = Finding::new("list append", count(TxnOutcome::Committed));
     finding.figures = BTreeMap::from([
-        ("committed", count(End::Committed)),
-        ("aborted", count(End::Aborted)),
-        ("unknown", count(End::Unknown)),
-        ("lists", last.len() as u64),
+        ("committed", count(TxnOutcome::Committed)),
+        ("aborted", count(TxnOutcome::Aborted)),
+        ("unknown", count(TxnOutcome::Unknown)),
+        ("lists", final_lists.len() as u64),
     ]);
     let mut appended: HashMap<(u32, u64), usize> = HashMap::new();
     for (index, txn) in txns.iter().enumerate() {
@@ -86,9 +86,9 @@ pub fn check(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) -> Finding {
             }
         }
     }
-    own_appends(txns, &mut finding);
-    let orders = orders(txns, last, &mut finding);
-    values(txns, &orders, &appended, &mut finding);
+    check_own_appends(txns, &mut finding);
+    let orders = element_orders(txns, final_lists, &mut finding);
+    check_values(txns, &orders, &appended, &mut finding);
     // Dependencies are meaningless if the lists contradict each other.
     if finding.outcome == super::Outcome::Holds {
         let history = graph::History {
@@ -102,20 +102,20 @@ pub fn check(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) -> Finding {
 }
 
 /// Checks that each transaction sees its own appends.
-fn own_appends(txns: &[Txn], finding: &mut Finding) {
-    for txn in txns.iter().filter(|txn| txn.end == End::Committed) {
+fn check_own_appends(txns: &[Txn], finding: &mut Finding) {
+    for txn in txns.iter().filter(|txn| txn.outcome == TxnOutcome::Committed) {
         let mut expected: BTreeMap<u32, (Option<&[u64]>, Vec<u64>)> = BTreeMap::new();
         for step in &txn.steps {
             match step {
                 Step::Append { list, element } => expected.entry(*list).or_default().1.push(*element),
                 Step::Read { list, elements } => {
                     let (before, since) = expected.entry(*list).or_default();
-                    let own = elements.ends_with(since);
+                    let sees_own_appends = elements.ends_with(since);
                     let rest = &elements[..elements.len().saturating_sub(since.len())];
-                    if !own || before.is_some_and(|before| before != rest) {
+                    if !sees_own_appends || before.is_some_and(|before| before != rest) {
                         finding.violated(format!(
                             "internal: {} read list {list} as {elements:?}, which does not follow from its own steps {:?}",
-                            txn.who, txn.steps
+                            txn.label, txn.steps
                         ));
                     }
                     *before = Some(elements);
@@ -128,79 +128,79 @@ fn own_appends(txns: &[Txn], finding: &mut Finding) {
 
 /// Returns the order of each list's elements, which is their final order. Checks that every committed read is a prefix
 /// of the final list.
-fn orders(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>, finding: &mut Finding) -> BTreeMap<u32, Vec<u64>> {
-    for (list, elements) in last {
+fn element_orders(txns: &[Txn], final_lists: &BTreeMap<u32, Vec<u64>>, finding: &mut Finding) -> BTreeMap<u32, Vec<u64>> {
+    for (list, elements) in final_lists {
         let distinct: BTreeSet<&u64> = elements.iter().collect();
         if distinct.len() != elements.len() {
             finding.violated(format!("list {list} holds an element twice: {elements:?}"));
         }
     }
-    let mut told = BTreeSet::new();
-    for txn in txns.iter().filter(|txn| txn.end == End::Committed) {
+    let mut reported = BTreeSet::new();
+    for txn in txns.iter().filter(|txn| txn.outcome == TxnOutcome::Committed) {
         for (list, elements) in txn.reads() {
-            let whole = last.get(&list).map_or(&[][..], Vec::as_slice);
-            if !whole.starts_with(elements) && told.insert(list) {
-                let same = whole.iter().zip(elements).take_while(|(a, b)| a == b).count();
+            let final_list = final_lists.get(&list).map_or(&[][..], Vec::as_slice);
+            if !final_list.starts_with(elements) && reported.insert(list) {
+                let common_prefix = final_list.iter().zip(elements).take_while(|(a, b)| a == b).count();
                 finding.violated(format!(
-                    "incompatible order: {} read list {list} as {:?} from element {same} on, in the end it was {:?}",
-                    txn.who,
-                    &elements[same..],
-                    &whole[same..whole.len().min(same + 8)]
+                    "incompatible order: {} read list {list} as {:?} from element {common_prefix} on, in the end it was {:?}",
+                    txn.label,
+                    &elements[common_prefix..],
+                    &final_list[common_prefix..final_list.len().min(common_prefix + 8)]
                 ));
             }
         }
     }
-    last.clone()
+    final_lists.clone()
 }
 
 /// Checks that every acknowledged append is in its list, that every element was appended by a transaction that may have
 /// committed, and that no read saw an intermediate state of another transaction.
-fn values(
+fn check_values(
     txns: &[Txn],
     orders: &BTreeMap<u32, Vec<u64>>,
     appended: &HashMap<(u32, u64), usize>,
     finding: &mut Finding,
 ) {
-    let there: BTreeSet<(u32, u64)> = orders
+    let final_elements: BTreeSet<(u32, u64)> = orders
         .iter()
         .flat_map(|(list, elements)| elements.iter().map(move |element| (*list, *element)))
         .collect();
-    for txn in txns.iter().filter(|txn| txn.end == End::Committed) {
-        for append in txn.appends().filter(|append| !there.contains(append)) {
-            finding.violated(format!("lost: {} appended {append:?}", txn.who));
+    for txn in txns.iter().filter(|txn| txn.outcome == TxnOutcome::Committed) {
+        for append in txn.appends().filter(|append| !final_elements.contains(append)) {
+            finding.violated(format!("lost: {} appended {append:?}", txn.label));
         }
     }
     // A transaction with an unknown outcome must still be atomic.
-    for txn in txns.iter().filter(|txn| txn.end == End::Unknown) {
-        let present = txn.appends().filter(|append| there.contains(append)).count();
+    for txn in txns.iter().filter(|txn| txn.outcome == TxnOutcome::Unknown) {
+        let present = txn.appends().filter(|append| final_elements.contains(append)).count();
         if present != 0 && present != txn.appends().count() {
             finding.violated(format!(
                 "torn: only a part of {} is there: {:?}",
-                txn.who, txn.steps
+                txn.label, txn.steps
             ));
         }
     }
     let reads = txns
         .iter()
         .enumerate()
-        .filter(|(_, txn)| txn.end == End::Committed)
+        .filter(|(_, txn)| txn.outcome == TxnOutcome::Committed)
         .flat_map(|(index, txn)| {
             txn.reads()
                 .map(move |(list, elements)| (Some(index), list, elements))
         });
-    let ends = orders
+    let final_reads = orders
         .iter()
         .map(|(list, elements)| (None, *list, elements.as_slice()));
-    for (reader, list, elements) in reads.chain(ends) {
-        let who = reader.map_or("the last look", |reader| txns[reader].who.as_str());
+    for (reader, list, elements) in reads.chain(final_reads) {
+        let label = reader.map_or("the last look", |reader| txns[reader].label.as_str());
         for element in elements {
             match appended.get(&(list, *element)).map(|writer| &txns[*writer]) {
                 None => finding.violated(format!(
-                    "made up: {who} saw {element} in list {list}, which nobody appended"
+                    "made up: {label} saw {element} in list {list}, which nobody appended"
                 )),
-                Some(writer) if writer.end == End::Aborted => finding.violated(format!(
-                    "G1a: {who} saw {element} in list {list}, appended by {}, which never committed",
-                    writer.who
+                Some(writer) if writer.outcome == TxnOutcome::Aborted => finding.violated(format!(
+                    "G1a: {label} saw {element} in list {list}, appended by {}, which never committed",
+                    writer.label
                 )),
                 Some(_) => {}
             }
@@ -219,8 +219,8 @@ fn values(
             .nth(1);
         if let Some((_, later)) = later {
             finding.violated(format!(
-                "G1b: {who} saw list {list} end with {element}, but {} had also appended {later}",
-                txns[writer].who
+                "G1b: {label} saw list {list} end with {element}, but {} had also appended {later}",
+                txns[writer].label
             ));
         }
     }

@@ -16,11 +16,11 @@ fn read(list: u32, elements: &[u64]) -> Step {
 }
 
 /// Returns a committed transaction. By default all transactions overlap, so real time imposes no order.
-fn txn(who: &str, steps: &[Step]) -> Txn {
+fn txn(label: &str, steps: &[Step]) -> Txn {
     Txn {
-        who: who.to_owned(),
+        label: label.to_owned(),
         steps: steps.to_vec(),
-        end: End::Committed,
+        outcome: TxnOutcome::Committed,
         invoked: 1,
         returned: 1_000,
     }
@@ -31,12 +31,12 @@ fn at(invoked: Nanos, returned: Nanos, mut txn: Txn) -> Txn {
     txn
 }
 
-fn ended(end: End, mut txn: Txn) -> Txn {
-    txn.end = end;
+fn with_outcome(end: TxnOutcome, mut txn: Txn) -> Txn {
+    txn.outcome = end;
     txn
 }
 
-fn last(lists: &[(u32, &[u64])]) -> BTreeMap<u32, Vec<u64>> {
+fn final_lists(lists: &[(u32, &[u64])]) -> BTreeMap<u32, Vec<u64>> {
     lists
         .iter()
         .map(|(list, elements)| (*list, elements.to_vec()))
@@ -44,23 +44,23 @@ fn last(lists: &[(u32, &[u64])]) -> BTreeMap<u32, Vec<u64>> {
 }
 
 #[track_caller]
-fn holds(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) {
+fn assert_holds(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) {
     let finding = check(txns, last);
     assert_eq!(finding.outcome, Outcome::Holds, "{finding:?}");
 }
 
 #[track_caller]
-fn violates(word: &str, txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) {
+fn assert_violates(prefix: &str, txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) {
     let finding = check(txns, last);
     assert_eq!(finding.outcome, Outcome::Violated, "{finding:?}");
     assert!(
-        finding.details.iter().any(|detail| detail.starts_with(word)),
-        "expected {word}: {finding:?}"
+        finding.details.iter().any(|detail| detail.starts_with(prefix)),
+        "expected {prefix}: {finding:?}"
     );
 }
 
 #[test]
-fn transactions_in_some_order_are_serializable() {
+fn accepts_serializable_transactions() {
     let txns = [
         txn("a", &[append(1, 1), read(2, &[])]),
         txn(
@@ -69,142 +69,142 @@ fn transactions_in_some_order_are_serializable() {
         ),
         txn("c", &[read(1, &[1, 3]), read(2, &[2])]),
     ];
-    holds(&txns, &last(&[(1, &[1, 3]), (2, &[2])]));
+    assert_holds(&txns, &final_lists(&[(1, &[1, 3]), (2, &[2])]));
 }
 
 #[test]
 fn an_unknown_transaction_may_have_committed_or_not() {
-    let lost = ended(End::Unknown, txn("b", &[append(1, 2)]));
+    let lost = with_outcome(TxnOutcome::Unknown, txn("b", &[append(1, 2)]));
     let txns = [txn("a", &[append(1, 1)]), lost];
-    holds(&txns, &last(&[(1, &[1, 2])]));
-    holds(&txns, &last(&[(1, &[1])]));
+    assert_holds(&txns, &final_lists(&[(1, &[1, 2])]));
+    assert_holds(&txns, &final_lists(&[(1, &[1])]));
 }
 
 #[test]
-fn a_lost_append_is_found() {
-    violates(
+fn detects_lost_append() {
+    assert_violates(
         "lost",
         &[txn("a", &[append(1, 1)]), txn("b", &[append(1, 2)])],
-        &last(&[(1, &[2])]),
+        &final_lists(&[(1, &[2])]),
     );
 }
 
 #[test]
-fn a_torn_transaction_is_found() {
-    let torn = ended(End::Unknown, txn("a", &[append(1, 1), append(2, 2)]));
-    violates("torn", &[torn], &last(&[(1, &[1]), (2, &[])]));
+fn detects_torn_transaction() {
+    let torn = with_outcome(TxnOutcome::Unknown, txn("a", &[append(1, 1), append(2, 2)]));
+    assert_violates("torn", &[torn], &final_lists(&[(1, &[1]), (2, &[])]));
 }
 
 #[test]
-fn an_element_of_nobody_is_found() {
-    violates("made up", &[txn("a", &[append(1, 1)])], &last(&[(1, &[1, 9])]));
+fn detects_fabricated_element() {
+    assert_violates("made up", &[txn("a", &[append(1, 1)])], &final_lists(&[(1, &[1, 9])]));
 }
 
 #[test]
-fn lists_that_grew_in_two_ways_are_found() {
+fn detects_incompatible_list_orders() {
     let txns = [
         txn("a", &[append(1, 1)]),
         txn("b", &[append(1, 2)]),
         txn("c", &[read(1, &[2])]),
     ];
-    violates("incompatible order", &txns, &last(&[(1, &[1, 2])]));
+    assert_violates("incompatible order", &txns, &final_lists(&[(1, &[1, 2])]));
 }
 
 #[test]
-fn an_element_that_was_appended_twice_is_found() {
-    violates("list 1", &[txn("a", &[append(1, 1)])], &last(&[(1, &[1, 1])]));
+fn detects_duplicate_element() {
+    assert_violates("list 1", &[txn("a", &[append(1, 1)])], &final_lists(&[(1, &[1, 1])]));
 }
 
 #[test]
-fn g1a_an_aborted_append_is_found() {
-    let aborted = ended(End::Aborted, txn("b", &[append(1, 2)]));
-    violates(
+fn detects_g1a_aborted_append() {
+    let aborted = with_outcome(TxnOutcome::Aborted, txn("b", &[append(1, 2)]));
+    assert_violates(
         "G1a",
         &[txn("a", &[append(1, 1)]), aborted],
-        &last(&[(1, &[1, 2])]),
+        &final_lists(&[(1, &[1, 2])]),
     );
 }
 
 #[test]
-fn g1b_the_middle_of_a_transaction_is_found() {
+fn detects_g1b_intermediate_read() {
     let txns = [
         txn("a", &[append(1, 1), append(1, 2)]),
         txn("b", &[read(1, &[1])]),
     ];
-    violates("G1b", &txns, &last(&[(1, &[1, 2])]));
+    assert_violates("G1b", &txns, &final_lists(&[(1, &[1, 2])]));
 }
 
 #[test]
-fn a_transaction_that_does_not_see_its_own_append_is_found() {
+fn detects_missing_own_append() {
     let txns = [txn("a", &[append(1, 1), read(1, &[])])];
-    violates("internal", &txns, &last(&[(1, &[1])]));
+    assert_violates("internal", &txns, &final_lists(&[(1, &[1])]));
 }
 
 #[test]
-fn a_list_that_changes_within_a_transaction_is_found() {
+fn detects_non_repeatable_read() {
     let txns = [
         txn("a", &[read(1, &[]), read(1, &[1])]),
         txn("b", &[append(1, 1)]),
     ];
-    violates("internal", &txns, &last(&[(1, &[1])]));
+    assert_violates("internal", &txns, &final_lists(&[(1, &[1])]));
 }
 
 #[test]
-fn g0_a_cycle_of_writes_is_found() {
+fn detects_g0_write_cycle() {
     let txns = [
         txn("a", &[append(1, 1), append(2, 2)]),
         txn("b", &[append(1, 3), append(2, 4)]),
     ];
-    violates("G0:", &txns, &last(&[(1, &[1, 3]), (2, &[4, 2])]));
+    assert_violates("G0:", &txns, &final_lists(&[(1, &[1, 3]), (2, &[4, 2])]));
 }
 
 #[test]
-fn g1c_a_cycle_of_information_is_found() {
+fn detects_g1c_circular_information_flow() {
     let txns = [
         txn("a", &[append(1, 1), read(2, &[2])]),
         txn("b", &[append(2, 2), read(1, &[1])]),
     ];
-    violates("G1c:", &txns, &last(&[(1, &[1]), (2, &[2])]));
+    assert_violates("G1c:", &txns, &final_lists(&[(1, &[1]), (2, &[2])]));
 }
 
 #[test]
-fn g_single_a_read_skew_is_found() {
+fn detects_g_single_read_skew() {
     let txns = [
         txn("a", &[append(1, 1), append(2, 2)]),
         txn("b", &[read(1, &[]), read(2, &[2])]),
     ];
-    violates("G-single:", &txns, &last(&[(1, &[1]), (2, &[2])]));
+    assert_violates("G-single:", &txns, &final_lists(&[(1, &[1]), (2, &[2])]));
 }
 
 #[test]
-fn g2_a_write_skew_is_found() {
+fn detects_g2_write_skew() {
     let txns = [
         txn("a", &[read(1, &[]), append(2, 2)]),
         txn("b", &[read(2, &[]), append(1, 1)]),
     ];
-    violates("G2:", &txns, &last(&[(1, &[1]), (2, &[2])]));
+    assert_violates("G2:", &txns, &final_lists(&[(1, &[1]), (2, &[2])]));
 }
 
 #[test]
-fn a_stale_read_is_only_wrong_in_real_time() {
+fn stale_read_violates_only_real_time_order() {
     let write = at(1, 10, txn("a", &[append(1, 1)]));
     let stale = txn("b", &[read(1, &[])]);
-    let end = last(&[(1, &[1])]);
-    holds(&[write.clone(), at(5, 20, stale.clone())], &end);
-    violates("G-single in real time", &[write, at(11, 20, stale)], &end);
+    let end = final_lists(&[(1, &[1])]);
+    assert_holds(&[write.clone(), at(5, 20, stale.clone())], &end);
+    assert_violates("G-single in real time", &[write, at(11, 20, stale)], &end);
 }
 
 #[test]
-fn an_append_before_an_older_one_is_wrong_in_real_time() {
+fn reordered_appends_violate_real_time_order() {
     let txns = [
         at(1, 10, txn("a", &[append(1, 1)])),
         at(11, 20, txn("b", &[append(1, 2)])),
     ];
-    violates("G0 in real time", &txns, &last(&[(1, &[2, 1])]));
+    assert_violates("G0 in real time", &txns, &final_lists(&[(1, &[2, 1])]));
 }
 
 /// Executes random transactions serially, and gives them overlapping invocation times.
-fn serial(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) {
+fn serial_history(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) {
     let mut rng = Rng::new(seed);
     let mut lists: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
     let mut txns = Vec::new();
@@ -212,11 +212,11 @@ fn serial(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) {
     for number in 0..count {
         let effect = 100 * number + 50;
         let end = match rng.below(20) {
-            0 => End::Aborted,
-            1 => End::Unknown,
-            _ => End::Committed,
+            0 => TxnOutcome::Aborted,
+            1 => TxnOutcome::Unknown,
+            _ => TxnOutcome::Committed,
         };
-        let happens = end == End::Committed || (end == End::Unknown && rng.chance(50));
+        let happens = end == TxnOutcome::Committed || (end == TxnOutcome::Unknown && rng.chance(50));
         let mut state = lists.clone();
         let steps = (0..rng.between(1, 4)).map(|_| {
             let list = (number / 40 * 3 + rng.below(3)) as u32;
@@ -234,9 +234,9 @@ fn serial(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) {
             lists = state;
         }
         txns.push(Txn {
-            who: format!("t{number}"),
+            label: format!("t{number}"),
             steps,
-            end,
+            outcome: end,
             invoked: effect - rng.between(0, 250).min(effect),
             returned: effect + rng.between(0, 250),
         });
@@ -245,9 +245,9 @@ fn serial(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) {
 }
 
 #[test]
-fn what_serial_executions_make_is_serializable() {
+fn accepts_random_serial_histories() {
     for seed in 0..30 {
-        let (txns, lists) = serial(seed, 400);
+        let (txns, lists) = serial_history(seed, 400);
         let finding = check(&txns, &lists);
         assert_eq!(finding.outcome, Outcome::Holds, "seed {seed}: {finding:?}");
         assert!(finding.looked_at > 300);
@@ -255,14 +255,14 @@ fn what_serial_executions_make_is_serializable() {
 }
 
 #[test]
-fn a_read_that_misses_its_last_element_is_always_found() {
+fn detects_stale_read_in_random_histories() {
     for seed in 0..30 {
-        let (mut txns, lists) = serial(seed, 400);
+        let (mut txns, lists) = serial_history(seed, 400);
         let mut rng = Rng::new(seed);
         // Choose a read whose last element was committed before the read began.
-        let appended: HashMap<(u32, u64), (End, Nanos)> = txns
+        let appended: HashMap<(u32, u64), (TxnOutcome, Nanos)> = txns
             .iter()
-            .flat_map(|txn| txn.appends().map(|append| (append, (txn.end, txn.returned))))
+            .flat_map(|txn| txn.appends().map(|append| (append, (txn.outcome, txn.returned))))
             .collect();
         let candidates: Vec<usize> = (0..txns.len())
             .filter(|index| {
@@ -271,8 +271,8 @@ fn a_read_that_misses_its_last_element_is_always_found() {
                     return false;
                 };
                 let before = elements.last().and_then(|last| appended.get(&(*list, *last)));
-                txn.end == End::Committed
-                    && before.is_some_and(|(end, returned)| *end == End::Committed && *returned < txn.invoked)
+                txn.outcome == TxnOutcome::Committed
+                    && before.is_some_and(|(end, returned)| *end == TxnOutcome::Committed && *returned < txn.invoked)
             })
             .collect();
         let index = candidates[rng.below(candidates.len() as u64) as usize];

@@ -1,7 +1,7 @@
 //! A failover to the node that an operator has chosen.
 
 use super::step::{Step, Wait};
-use crate::cluster::{Command, FailoverOrder};
+use crate::cluster::{Command, ManualFailoverRequest};
 use crate::decide::Decision;
 use crate::decide::cluster::failover::{self, EndedEpoch};
 use crate::decide::cluster::{ClusterAction, CoordinatorView};
@@ -10,32 +10,32 @@ use std::time::Duration;
 
 /// Waits for the primary to step down, which it does only for a running standby. The wait is limited, so that the
 /// request cannot take effect much later, when that node returns.
-pub(super) fn yielding(view: &CoordinatorView<'_>, holder: NodeId, order: &FailoverOrder) -> Step {
+pub(super) fn wait_for_step_down(view: &CoordinatorView<'_>, holder: NodeId, request: &ManualFailoverRequest) -> Step {
     let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
-    let waited = Duration::from_millis(view.wall.0.saturating_sub(order.since.0));
+    let waited = Duration::from_millis(view.wall.0.saturating_sub(request.since.0));
     let failure = format!(
         "node \"{}\" remains the primary: it saw no running standby on node \"{}\" within {} s",
         view.name(holder),
-        view.name(order.to),
+        view.name(request.to),
         limit.as_secs()
     );
-    let wait = Wait::working(Decision::rest("primary-has-not-yielded"));
+    let wait = Wait::in_progress(Decision::idle("primary-has-not-yielded"));
     Step::Wait(wait.until(view.now.plus(limit.saturating_sub(waited)), failure))
 }
 
 /// Promotes the requested node. A request that stays blocked must not leave the cluster without a primary, so it fails
 /// at its deadline and any eligible node is promoted.
-pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, order: &FailoverOrder) -> Step {
-    let wait = Wait::blocked(failover::replace(view, ended));
+pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, request: &ManualFailoverRequest) -> Step {
+    let wait = Wait::blocked(failover::replace_primary(view, ended));
     let mut actions = wait.decision.actions.iter();
     let grants = actions.any(|action| matches!(action, ClusterAction::Propose(Command::ChangeEpoch(_))));
     let (Some(round), Some(error), false) = (ended.round, &wait.error, grants) else {
-        return Step::Act(wait.decision);
+        return Step::Execute(wait.decision);
     };
     let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
     let failure = format!(
         "could not promote node \"{}\" within {} s: {error}",
-        view.name(order.to),
+        view.name(request.to),
         limit.as_secs()
     );
     Step::Wait(wait.until(round.started.plus(limit), failure))

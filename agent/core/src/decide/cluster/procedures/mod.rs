@@ -1,4 +1,4 @@
-//! The procedures that the coordinator executes. Each kind has a pure step function, and [`Runner`] handles deadlines
+//! The procedures that the coordinator executes. Each kind has a pure step function, and [`ProcedureEvaluator`] handles deadlines
 //! and errors.
 //!
 //! No step function bypasses the promotion gate to grant an epoch.
@@ -9,22 +9,22 @@ mod pg_upgrade;
 mod reinit;
 mod restart;
 mod restore;
-mod runner;
+mod evaluator;
 mod scheduled_switchover;
 mod shutdown;
 mod site;
 mod step;
 mod switchover;
 
-pub(super) use restart::by_schedule as scheduled_restart;
-pub(super) use runner::Runner;
+pub(super) use restart::request_scheduled_restart as scheduled_restart;
+pub(super) use evaluator::ProcedureEvaluator;
 pub use switchover::switchover_checks;
 
 use super::CoordinatorView;
 use super::failover::EndedEpoch;
 use crate::cluster::{
-    ClusterState, Command, FailoverOrder, InPlaceRestore, PlannedSwitchover, ProcedureAct, ProcedureKey,
-    ProcedureKind, ProcedureRecord, Reinit, RestartAct, RestartOrder, SitePhase, Switchover, UpgradePhase,
+    ClusterState, Command, ManualFailoverRequest, InPlaceRestore, PlannedSwitchover, ProcedureCommand, ProcedureKey,
+    ProcedureKind, ProcedureRecord, Reinit, RestartCommand, RollingRestart, SitePhase, Switchover, UpgradePhase,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
@@ -48,9 +48,9 @@ enum Procedure<'a> {
     /// The part of an upgrade with `pg_upgrade` during which the cluster is stopped.
     PgUpgrade(UpgradePhase),
     Switchover(&'a Switchover),
-    ManualFailover(&'a FailoverOrder),
+    ManualFailover(&'a ManualFailoverRequest),
     ScheduledSwitchover(&'a PlannedSwitchover),
-    Restart(&'a RestartOrder),
+    Restart(&'a RollingRestart),
     Reinit(NodeId, &'a Reinit),
     PasswordRotation(&'a ProcedureRecord),
 }
@@ -62,7 +62,7 @@ impl<'a> Procedure<'a> {
         let restore = state.restores.running.as_ref().map(Procedure::Restore);
         restore
             .or_else(|| state.following.as_ref().map(|_| Procedure::SiteFollow))
-            .or_else(|| state.stands_still().map(Procedure::PgUpgrade))
+            .or_else(|| state.stopped_by_upgrade().map(Procedure::PgUpgrade))
     }
 
     /// Returns the procedure that is changing or stopping the primary, if any.
@@ -87,9 +87,9 @@ impl<'a> Procedure<'a> {
         primary: Primary<'_>,
     ) -> impl Iterator<Item = Procedure<'a>> + use<'a> {
         let serves = matches!(primary, Primary::Serving(_));
-        let order = state.failover_order.as_ref().filter(|_| serves);
+        let pending = state.failover_order.as_ref().filter(|_| serves);
         let reinits = state.procedures.reinits.iter();
-        order
+        pending
             .map(Procedure::ManualFailover)
             .into_iter()
             .chain(reinits.map(|(node, reinit)| Procedure::Reinit(*node, reinit)))
@@ -117,9 +117,9 @@ impl<'a> Procedure<'a> {
             // The converting node records the errors of an upgrade.
             Procedure::PgUpgrade(_) => return None,
             Procedure::Switchover(running) => (ProcedureKind::Switchover, running.request.clone()),
-            Procedure::ManualFailover(order) => (ProcedureKind::ManualFailover, order.request.clone()),
-            Procedure::ScheduledSwitchover(planned) => (ProcedureKind::Switchover, planned.becomes()),
-            Procedure::Restart(order) => (ProcedureKind::Restart, order.request.clone()),
+            Procedure::ManualFailover(pending) => (ProcedureKind::ManualFailover, pending.request.clone()),
+            Procedure::ScheduledSwitchover(planned) => (ProcedureKind::Switchover, planned.switchover_request_id()),
+            Procedure::Restart(pending) => (ProcedureKind::Restart, pending.request.clone()),
             Procedure::Reinit(_, reinit) => return Some(reinit.key()),
             Procedure::PasswordRotation(record) => return Some(record.key.clone()),
         };
@@ -131,11 +131,11 @@ impl<'a> Procedure<'a> {
             (Procedure::Restore(running), Primary::Ended(ended)) => restore::step(view, ended, running),
             (Procedure::SiteFollow, Primary::Ended(ended)) => site::follow(view, ended),
             (Procedure::PgUpgrade(phase), Primary::Ended(ended)) => pg_upgrade::step(view, ended, phase),
-            (Procedure::ManualFailover(order), Primary::Ended(ended)) => {
-                manual_failover::step(view, ended, order)
+            (Procedure::ManualFailover(pending), Primary::Ended(ended)) => {
+                manual_failover::step(view, ended, pending)
             }
-            (Procedure::ManualFailover(order), Primary::Serving(holder)) => {
-                manual_failover::yielding(view, holder, order)
+            (Procedure::ManualFailover(pending), Primary::Serving(holder)) => {
+                manual_failover::wait_for_step_down(view, holder, pending)
             }
             (Procedure::Restore(_), Primary::Serving(holder)) => restore::stopping(view, holder),
             (Procedure::SiteFollow, Primary::Serving(holder)) => site::stopping(view, holder),
@@ -146,7 +146,7 @@ impl<'a> Procedure<'a> {
             (Procedure::ScheduledSwitchover(planned), Primary::Serving(holder)) => {
                 scheduled_switchover::step(view, holder, planned)
             }
-            (Procedure::Restart(order), Primary::Serving(holder)) => restart::step(view, holder, order),
+            (Procedure::Restart(pending), Primary::Serving(holder)) => restart::step(view, holder, pending),
             (Procedure::SitePromote, Primary::None) => site::promote(view),
             (Procedure::Reinit(node, reinit), _) => reinit::step(view, node, reinit),
             (Procedure::PasswordRotation(record), _) => password_rotation::step(view, record),
@@ -171,8 +171,8 @@ impl<'a> Procedure<'a> {
                 let request = running.request.clone();
                 ("switchover-aborted", Command::EndSwitchover { request, why, at })
             }
-            Procedure::ManualFailover(order) => {
-                let request = order.request.clone();
+            Procedure::ManualFailover(pending) => {
+                let request = pending.request.clone();
                 (
                     "failover-order-dropped",
                     Command::DropFailoverOrder { request, why, at },
@@ -187,8 +187,8 @@ impl<'a> Procedure<'a> {
                 };
                 ("drop-planned-switchover", command)
             }
-            Procedure::Restart(_) => ("restart-given-up", restart::command(RestartAct::End { why }, at)),
-            Procedure::Reinit(..) | Procedure::PasswordRotation(_) => end(self.key()?, Some(why), at),
+            Procedure::Restart(_) => ("restart-given-up", restart::command(RestartCommand::End { why }, at)),
+            Procedure::Reinit(..) | Procedure::PasswordRotation(_) => end_command(self.key()?, Some(why), at),
             Procedure::Restore(_)
             | Procedure::SiteFollow
             | Procedure::SitePromote
@@ -199,15 +199,15 @@ impl<'a> Procedure<'a> {
     }
 }
 
-fn command(act: ProcedureAct, at: WallTime) -> Command {
+fn command(procedure_command: ProcedureCommand, at: WallTime) -> Command {
     Command::Procedure {
         request: None,
-        act: Box::new(act),
+        act: Box::new(procedure_command),
         at,
     }
 }
 
 /// Ends a reinitialization or a password rotation.
-fn end(key: ProcedureKey, failure: Option<String>, at: WallTime) -> (&'static str, Command) {
-    ("end-procedure", command(ProcedureAct::End { key, failure }, at))
+fn end_command(key: ProcedureKey, failure: Option<String>, at: WallTime) -> (&'static str, Command) {
+    ("end-procedure", command(ProcedureCommand::End { key, failure }, at))
 }

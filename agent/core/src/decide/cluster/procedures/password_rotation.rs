@@ -8,7 +8,7 @@ use crate::ids::NodeId;
 
 /// An agent that is down applies the passwords when it starts, so only running agents are waited for.
 pub(super) fn step(view: &CoordinatorView<'_>, record: &ProcedureRecord) -> Step {
-    let applied = |node: NodeId| match view.fresh(node) {
+    let applied = |node: NodeId| match view.fresh_report(node) {
         Some(report) => report
             .progress
             .is_some_and(|progress| progress.rotation == Some(record.id)),
@@ -19,12 +19,12 @@ pub(super) fn step(view: &CoordinatorView<'_>, record: &ProcedureRecord) -> Step
         }
     };
     let Some((node, _)) = view.state.data_members().find(|(node, _)| !applied(*node)) else {
-        let (rule, command) = super::end(record.key.clone(), None, view.wall);
+        let (rule, command) = super::end_command(record.key.clone(), None, view.wall);
         return Step::propose(rule, command);
     };
     let message = format!("node \"{}\" has not applied the new passwords", view.name(node));
     Step::Wait(Wait {
         error: Some(StepError::retry(message)),
-        ..Wait::working(Decision::rest("passwords-pending"))
+        ..Wait::in_progress(Decision::idle("passwords-pending"))
     })
 }

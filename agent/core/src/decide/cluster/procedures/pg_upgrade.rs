@@ -2,7 +2,7 @@
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
-use crate::cluster::{Command, UpgradeAct, UpgradePhase};
+use crate::cluster::{Command, UpgradeCommand, UpgradePhase};
 use crate::decide::Decision;
 use crate::decide::cluster::CoordinatorView;
 use crate::decide::cluster::failover::EndedEpoch;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const ID: &str = "no-upgrade-in-the-way";
 /// If the converting node is silent for this long, clients return to the old version on another node.
-const SILENT: Duration = Duration::from_secs(30);
+const CONVERTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     let shutdown = Shutdown {
@@ -26,31 +26,31 @@ pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
 
 pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: UpgradePhase) -> Step {
     let Some(upgrade) = &view.state.upgrade else {
-        return Step::Act(Decision::rest("no-upgrade"));
+        return Step::Execute(Decision::idle("no-upgrade"));
     };
     let holder = ended.holder;
-    let command = |act: UpgradeAct| Command::Upgrade {
+    let command = |upgrade_command: UpgradeCommand| Command::Upgrade {
         request: None,
-        act: Box::new(act),
+        act: Box::new(upgrade_command),
         at: view.wall,
     };
-    let (found, next) = match phase {
+    let (detail, hint) = match phase {
         UpgradePhase::Stopping => {
             return shutdown::confirm(view, ended, |released| {
-                command(UpgradeAct::Stopped {
+                command(UpgradeCommand::Stopped {
                     id: upgrade.id.clone(),
                     released,
                 })
             });
         }
         UpgradePhase::Converting if is_silent(view, holder) => {
-            let act = UpgradeAct::Reach {
+            let upgrade_command = UpgradeCommand::Reach {
                 id: upgrade.id.clone(),
                 epoch: view.state.epoch,
                 turn: view.state.clients.turn,
                 phase: UpgradePhase::Building,
             };
-            return Step::propose("converter-is-silent", command(act));
+            return Step::propose("converter-is-silent", command(upgrade_command));
         }
         UpgradePhase::Converting => (
             format!("pg_upgrade is running on node \"{}\"", view.name(holder)),
@@ -70,15 +70,15 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: Up
              since the upgrade.",
         ),
     };
-    Step::Wait(Wait::working(Decision::wait(
+    Step::Wait(Wait::in_progress(Decision::wait(
         "upgrade-under-way",
-        Reason::shut(ID, found, next),
+        Reason::blocked(ID, detail, hint),
     )))
 }
 
 /// A new coordinator has received no reports yet, so it first waits for the full timeout.
 fn is_silent(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let since = view.memory.epoch_since;
-    since.is_some_and(|since| view.now.since(since) >= SILENT)
-        && view.reports.fresh(node, view.now, SILENT).is_none()
+    since.is_some_and(|since| view.now.since(since) >= CONVERTER_TIMEOUT)
+        && view.reports.fresh(node, view.now, CONVERTER_TIMEOUT).is_none()
 }

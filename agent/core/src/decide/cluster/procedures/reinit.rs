@@ -14,12 +14,12 @@ pub(super) fn step(view: &CoordinatorView<'_>, node: NodeId, reinit: &Reinit) ->
     let Some(record) = view.state.procedures.find(&reinit.key()) else {
         return Step::Idle;
     };
-    let data = view.data_of(node);
-    let is_back = data.is_some() && view.streams(node);
-    let wait = || Wait::on_node(view, node, None, Decision::rest("reinit-in-progress")).needing([node]);
+    let data = view.data_id_of(node);
+    let is_back = data.is_some() && view.is_streaming(node);
+    let wait = || Wait::on_node(view, node, None, Decision::idle("reinit-in-progress")).requiring_nodes([node]);
     match reinit.phase {
         ReinitPhase::Replacing { old } if is_back && data != old => {
-            let (rule, command) = super::end(reinit.key(), None, view.wall);
+            let (rule, command) = super::end_command(reinit.key(), None, view.wall);
             Step::propose(rule, command)
         }
         ReinitPhase::Replacing { .. } if is_back && reinit.epoch != view.state.epoch => {

@@ -1,9 +1,9 @@
 //! A rolling restart: one server at a time, and the next one only when commits can continue without it.
 
-use super::runner::WINDOW_MS;
+use super::evaluator::START_WINDOW_MS;
 use super::step::{Start, Step, Wait};
 use crate::cluster::{
-    Command, ProcedureKey, ProcedureKind, RestartAct, RestartCandidate, RestartOrder, RestartPlan,
+    Command, ProcedureKey, ProcedureKind, RestartCommand, RestartCandidate, RollingRestart, RestartPlan,
     RestartSelection,
 };
 use crate::decide::Decision;
@@ -15,7 +15,7 @@ use crate::time::WallTime;
 use crate::view::{PrimaryView, Server};
 
 /// Requests the equivalent of `pgctl restart --pending` when `restart_schedule` is due.
-pub(in crate::decide::cluster) fn by_schedule(
+pub(in crate::decide::cluster) fn request_scheduled_restart(
     view: &CoordinatorView<'_>,
     holder: NodeId,
 ) -> Option<Decision<ClusterAction>> {
@@ -29,7 +29,7 @@ pub(in crate::decide::cluster) fn by_schedule(
         return None;
     }
     let WallTime(now) = view.wall;
-    let due = schedule.last_due(now, now.saturating_sub(WINDOW_MS))?;
+    let due = schedule.last_due(now, now.saturating_sub(START_WINDOW_MS))?;
     let request = RequestId(format!("restart-schedule-{due}"));
     if state
         .last_restart
@@ -39,7 +39,7 @@ pub(in crate::decide::cluster) fn by_schedule(
         return None;
     }
     let candidate = |(node, _)| {
-        let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
+        let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
         RestartCandidate {
             node,
             is_primary: node == holder,
@@ -57,61 +57,61 @@ pub(in crate::decide::cluster) fn by_schedule(
     if plan.nodes.is_empty() {
         return None;
     }
-    let act = RestartAct::Order {
+    let restart_command = RestartCommand::Order {
         in_place: plan.in_place,
         nodes: plan.nodes.into_iter().collect(),
         due: Some(WallTime(due)),
     };
     let command = Command::Restart {
         request: Some(request),
-        act,
+        act: restart_command,
         at: view.wall,
     };
-    Some(Decision::act(
+    Some(Decision::execute(
         "restart-by-schedule",
         ClusterAction::Propose(command),
     ))
 }
 
-pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) -> Step {
-    match order.turn {
-        None => start_next(view, holder, order),
+pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Step {
+    match rolling.turn {
+        None => start_next(view, holder, rolling),
         Some(_) if view.state.pause.is_some() => Step::Idle,
-        Some(node) => restarting(view, holder, order, node),
+        Some(node) => restarting(view, holder, rolling, node),
     }
 }
 
-fn start_next(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) -> Step {
-    let next = whose_turn(view, holder, order);
+fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Step {
+    let next = next_node(view, holder, rolling);
     Step::Start(Start {
-        due: order.due,
+        due: rolling.due,
         // One slow shutdown can outlast the window, and the synchronous set must then still settle.
-        continues: has_begun(view) && (next.is_ok() || all_stream(view, holder)),
+        continues: has_begun(view) && (next.is_ok() || all_standbys_stream(view, holder)),
         command: match next {
-            Ok(node) => Ok(("restart-next", command(RestartAct::Begin { node }, view.wall))),
-            Err(reason) => Err(blocked(reason).needing(order.left.iter().copied())),
+            Ok(node) => Ok(("restart-next", command(RestartCommand::Begin { node }, view.wall))),
+            Err(reason) => Err(blocked(reason).requiring_nodes(rolling.left.iter().copied())),
         },
     })
 }
 
-fn restarting(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder, node: NodeId) -> Step {
-    let report = view.fresh(node);
+fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart, node: NodeId) -> Step {
+    let report = view.fresh_report(node);
     let restarted = report
         .and_then(|report| report.restarted.as_ref())
-        .filter(|restarted| restarted.order == order.request);
+        .filter(|restarted| restarted.order == rolling.request);
     let name = view.name(node);
     let last = view.state.last_switchover.as_ref();
-    let stopped = last.is_some_and(|last| last.request == order.switchover() && last.succeeded);
+    let stopped = last.is_some_and(|last| last.request == rolling.switchover_request_id() && last.succeeded);
     let is_back = if node == holder {
-        serves(view, holder)
+        is_serving(view, holder)
     } else if view.state.delay_ms(node) > 0 {
         // A delayed standby streams again only after it has replayed its delayed WAL.
         let pg = report.and_then(|report| report.pg.as_ref());
         pg.is_some_and(|pg| matches!(pg.server, Server::Standby(_)))
     } else {
-        view.streams(node)
+        view.is_streaming(node)
     };
-    let done = || Step::propose("restart-done", command(RestartAct::Done { node }, view.wall));
+    let done = || Step::propose("restart-done", command(RestartCommand::Done { node }, view.wall));
     if let Some(held) = restarted.and_then(|restarted| restarted.held.as_ref()) {
         return Step::Fail(format!(
             "node \"{name}\" is running with its previous settings: {held}"
@@ -123,20 +123,20 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder, 
              recovered"
         )),
         Some(_) if is_back => done(),
-        None if node == holder && !order.in_place => switch_over(view, order),
+        None if node == holder && !rolling.in_place => switch_over(view, rolling),
         // The node's agent was restarted afterward, and no longer reports the restart.
         None if node == holder && stopped && is_back => done(),
         None if node == holder && !stopped && report.is_some() => {
             Step::Fail(format!("node \"{name}\" was not restarted"))
         }
         _ => {
-            let reason = Reason::shut(
+            let reason = Reason::blocked(
                 "server-is-back",
                 format!("node \"{name}\" is restarting"),
                 "Wait for the node to return to service. Run \"pgctl explain\" to see what blocks it.",
             );
             let decision = Decision::wait("restart-in-progress", reason);
-            Step::Wait(Wait::on_node(view, node, None, decision).needing([node]))
+            Step::Wait(Wait::on_node(view, node, None, decision).requiring_nodes([node]))
         }
     }
 }
@@ -148,15 +148,15 @@ fn has_begun(view: &CoordinatorView<'_>) -> bool {
         .any(|event| event.kind == "server-restarts")
 }
 
-fn all_stream(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+fn all_standbys_stream(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
     let mut nodes = view.state.data_members();
-    nodes.all(|(node, _)| node == holder || view.streams(node))
+    nodes.all(|(node, _)| node == holder || view.is_streaming(node))
 }
 
-pub(super) fn command(act: RestartAct, at: WallTime) -> Command {
+pub(super) fn command(restart_command: RestartCommand, at: WallTime) -> Command {
     Command::Restart {
         request: None,
-        act,
+        act: restart_command,
         at,
     }
 }
@@ -167,19 +167,19 @@ fn blocked(reason: Reason) -> Wait {
 
 /// Returns whether a scheduled restart is too late to switch over. The primary's step gets a window of its own, because
 /// slow standbys may have used up the first.
-fn has_missed_its_window(view: &CoordinatorView<'_>, order: &RestartOrder) -> bool {
-    let key = ProcedureKey::new(ProcedureKind::Restart, &order.request);
+fn has_missed_its_window(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> bool {
+    let key = ProcedureKey::new(ProcedureKind::Restart, &rolling.request);
     let turn_began = view.state.procedures.find(&key).map(|record| record.step_since);
-    order.due.is_some_and(|due| {
+    rolling.due.is_some_and(|due| {
         let since = turn_began.map_or(due, |began| began.max(due));
-        view.wall.0 > since.0.saturating_add(WINDOW_MS)
+        view.wall.0 > since.0.saturating_add(START_WINDOW_MS)
     })
 }
 
 /// Restarts the primary by a switchover. Its server restarts when it rejoins as a standby.
-fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
+fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
     const ID: &str = "another-node-takes-over";
-    let request = order.switchover();
+    let request = rolling.switchover_request_id();
     let last = view.state.last_switchover.as_ref();
     if let Some(last) = last.filter(|last| last.request == request) {
         return Step::Fail(format!("could not switch over: {}", last.message));
@@ -192,21 +192,21 @@ fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
         }
         None => {}
     }
-    if has_missed_its_window(view, order) {
+    if has_missed_its_window(view, rolling) {
         return Step::Fail("the scheduled time window has passed: no standby could take over".to_owned());
     }
     if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
-        let reason = Reason::shut(ID, rejected.to_string(), "The restart continues afterward.");
+        let reason = Reason::blocked(ID, rejected.to_string(), "The restart continues afterward.");
         return Step::Wait(blocked(reason));
     }
-    match super::switchover::target(view, None) {
+    match super::switchover::select_target(view, None) {
         Ok(to) => {
             let at = view.wall;
             Step::propose("restart-hands-over", Command::StartSwitchover { request, to, at })
         }
-        Err(unfit) => Step::Wait(blocked(Reason::shut(
+        Err(error) => Step::Wait(blocked(Reason::blocked(
             ID,
-            unfit.found,
+            error.detail,
             "Wait for an eligible standby, or cancel the restart and run \"pgctl restart --in-place\". Writes \
              are unavailable during an in-place restart.",
         ))),
@@ -215,23 +215,23 @@ fn switch_over(view: &CoordinatorView<'_>, order: &RestartOrder) -> Step {
 
 /// Chooses the next node to restart, normally standbys first. With an in-place restart the primary goes first, because
 /// standbys can lower a parameter only after the primary has.
-fn whose_turn(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) -> Result<NodeId, Reason> {
-    let standbys: Vec<NodeId> = order
+fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Result<NodeId, Reason> {
+    let standbys: Vec<NodeId> = rolling
         .left
         .iter()
         .copied()
         .filter(|node| *node != holder)
         .collect();
-    if order.left.contains(&holder) && (order.in_place || standbys.is_empty()) {
+    if rolling.left.contains(&holder) && (rolling.in_place || standbys.is_empty()) {
         return Ok(holder);
     }
-    let spared = |node: &&NodeId| {
-        let lowered = !order.in_place || has_replayed_the_start(view, **node);
-        view.fresh(**node).is_some() && lowered && can_be_spared(view, holder, **node)
+    let can_restart = |node: &&NodeId| {
+        let has_new_settings = !rolling.in_place || has_replayed_epoch_start(view, **node);
+        view.fresh_report(**node).is_some() && has_new_settings && commits_continue_without(view, holder, **node)
     };
-    standbys.iter().find(spared).copied().ok_or_else(|| {
+    standbys.iter().find(can_restart).copied().ok_or_else(|| {
         let names: Vec<String> = standbys.iter().map(|node| view.name(*node)).collect();
-        Reason::shut(
+        Reason::blocked(
             "commits-go-on-meanwhile",
             format!(
                 "each remaining node is required for synchronous commits or is not reporting: {}",
@@ -243,14 +243,14 @@ fn whose_turn(view: &CoordinatorView<'_>, holder: NodeId, order: &RestartOrder) 
 }
 
 /// Returns whether the lease holder is a primary that accepts writes.
-fn serves(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+fn is_serving(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
     primary(view, holder).is_some() && view.state.promotion.is_some()
 }
 
 /// Returns whether a standby has replayed the start of the epoch, where the primary logged its lowered parameters. A
 /// standby that restarts earlier starts with the old values.
-fn has_replayed_the_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
-    let pg = view.fresh(node).and_then(|report| report.pg.as_ref());
+fn has_replayed_epoch_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
     match (pg.map(|pg| &pg.server), view.state.granted_at) {
         (Some(Server::Standby(standby)), Some(granted)) => standby.replay > granted.lsn,
         _ => false,
@@ -258,14 +258,14 @@ fn has_replayed_the_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
 }
 
 fn primary<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Option<&'a PrimaryView> {
-    match &view.fresh(holder)?.pg.as_ref()?.server {
+    match &view.fresh_report(holder)?.pg.as_ref()?.server {
         Server::Primary(primary) => Some(primary),
         _ => None,
     }
 }
 
 /// Returns whether commits can continue while `node` is down, or would block whichever standby is restarted.
-fn can_be_spared(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> bool {
+fn commits_continue_without(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> bool {
     let Some(rule) = view.state.sync_rule().filter(|rule| rule.members.contains(&node)) else {
         return true;
     };
@@ -274,6 +274,6 @@ fn can_be_spared(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> bo
     };
     let needed = rule.k as usize;
     let mut streaming = view.state.members_streaming(&primary.standbys);
-    let helps = streaming.remove(&node);
-    !view.state.sync_unsettled() && (!helps || rule.members.len() <= needed || streaming.len() >= needed)
+    let is_streaming = streaming.remove(&node);
+    !view.state.has_multiple_sync_rules() && (!is_streaming || rule.members.len() <= needed || streaming.len() >= needed)
 }

@@ -2,7 +2,7 @@
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
-use crate::cluster::{Cause, Command, EpochChange, InPlaceRestore, RestoreAct, RestorePhase, gate};
+use crate::cluster::{Cause, Command, EpochChange, InPlaceRestore, RestoreCommand, RestorePhase, promotion_gate};
 use crate::decide::Decision;
 use crate::decide::cluster::failover::EndedEpoch;
 use crate::decide::cluster::{ClusterAction, CoordinatorView, candidate, stonith};
@@ -27,12 +27,12 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: 
             let id = running.id.clone();
             Command::Restore {
                 request: None,
-                act: Box::new(RestoreAct::Stopped { id, released }),
+                act: Box::new(RestoreCommand::Stopped { id, released }),
                 at: view.wall,
             }
         }),
         RestorePhase::Restoring | RestorePhase::Inspecting => {
-            let reason = Reason::shut(
+            let reason = Reason::blocked(
                 ID,
                 format!(
                     "an in-place restore is in progress on node \"{}\" ({})",
@@ -51,7 +51,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: 
         }
         RestorePhase::Committing => {
             let decision = commit(view, ended, running);
-            Step::Wait(Wait::blocked(stonith::beside(
+            Step::Wait(Wait::blocked(stonith::add_power_off(
                 view,
                 ended.holder,
                 ended.round,
@@ -67,7 +67,7 @@ fn commit(
     running: &InPlaceRestore,
 ) -> Decision<ClusterAction> {
     let Some(round) = ended.round else {
-        return ended.ask("begin-release");
+        return ended.request_pledges("begin-release");
     };
     let mut released = round.released.clone();
     for (node, release) in &mut released {
@@ -82,21 +82,21 @@ fn commit(
             "an in-place restore on node \"{}\" was committed",
             view.name(running.node)
         ),
-        sync: candidate::rule_for(view, running.node, &released),
+        sync: candidate::initial_sync_rule(view, running.node, &released),
         released,
-        receipt: candidate::newest_word(view),
+        receipt: candidate::current_receipt(view),
         may_lose_bytes: None,
         at: view.wall,
         decided: None,
     };
-    let gates = gate::check(&view.state, &change);
-    let decision = if gate::is_open(&gates) {
-        Decision::act("grant-epoch", view.grant(change, &gates))
+    let checks = promotion_gate::check(&view.state, &change);
+    let decision = if promotion_gate::all_passed(&checks) {
+        Decision::execute("grant-epoch", view.propose_grant(change, &checks))
     } else {
-        ended.ask_again(view, round)
+        ended.retry_pledge_request(view, round)
     };
     Decision {
-        reasons: gates,
+        reasons: checks,
         ..decision
     }
 }

@@ -15,21 +15,21 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, planned: &Planned
     }
     // A repeated request gets its first result, so a rejected switchover cannot be retried.
     let mut requests = view.state.requests.iter();
-    if let Some((_, Err(refusal))) = requests.find(|(request, _)| *request == planned.becomes()) {
+    if let Some((_, Err(refusal))) = requests.find(|(request, _)| *request == planned.switchover_request_id()) {
         return Step::Fail(format!("could not start the switchover: {refusal}"));
     }
-    let command = match super::switchover::target(view, planned.to) {
+    let command = match super::switchover::select_target(view, planned.to) {
         Ok(to) => Ok((
             "planned-switchover",
             Command::StartSwitchover {
-                request: planned.becomes(),
+                request: planned.switchover_request_id(),
                 to,
                 at: view.wall,
             },
         )),
-        Err(unfit) => Err(Wait {
-            error: Some(StepError::retry(unfit)),
-            ..Wait::working(Decision::rest("planned-switchover-blocked"))
+        Err(error) => Err(Wait {
+            error: Some(StepError::retry(error)),
+            ..Wait::in_progress(Decision::idle("planned-switchover-blocked"))
         }),
     };
     Step::Start(Start {

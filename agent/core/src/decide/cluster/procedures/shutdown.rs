@@ -19,7 +19,7 @@ pub(super) struct Shutdown {
 
 impl Shutdown {
     pub fn wait(&self, view: &CoordinatorView<'_>, holder: NodeId) -> Step {
-        let reason = Reason::shut(
+        let reason = Reason::blocked(
             self.reason,
             format!(
                 "primary \"{}\" is shutting down {}",
@@ -31,7 +31,7 @@ impl Shutdown {
                 self.cancel
             ),
         );
-        Step::Wait(Wait::working(Decision::wait(self.rule, reason)))
+        Step::Wait(Wait::in_progress(Decision::wait(self.rule, reason)))
     }
 }
 
@@ -43,11 +43,11 @@ pub(super) fn confirm(
     stopped: impl FnOnce(BTreeSet<NodeId>) -> Command,
 ) -> Step {
     let Some(round) = ended.round else {
-        return Step::Act(ended.ask("release-to-stop"));
+        return Step::Execute(ended.request_pledges("release-to-stop"));
     };
     let released: BTreeSet<NodeId> = round.released.keys().copied().collect();
-    if view.state.voters.majority(&released) {
+    if view.state.voters.is_majority(&released) {
         return Step::propose("epoch-has-ended", stopped(released));
     }
-    Step::Wait(Wait::working(ended.ask_again(view, round)))
+    Step::Wait(Wait::in_progress(ended.retry_pledge_request(view, round)))
 }

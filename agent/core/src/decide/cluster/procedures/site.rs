@@ -2,10 +2,10 @@
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
-use crate::cluster::SiteAct;
+use crate::cluster::SiteCommand;
 use crate::decide::Decision;
 use crate::decide::cluster::failover::EndedEpoch;
-use crate::decide::cluster::{CoordinatorView, creation, site};
+use crate::decide::cluster::{CoordinatorView, bootstrap, site};
 use crate::ids::NodeId;
 use crate::reason::Reason;
 
@@ -24,28 +24,28 @@ pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
 pub(super) fn follow(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Step {
     let epoch = view.state.epoch;
     shutdown::confirm(view, ended, |released| {
-        site::command(view, SiteAct::Stopped { epoch, released })
+        site::command(view, SiteCommand::Stopped { epoch, released })
     })
 }
 
 pub(super) fn promote(view: &CoordinatorView<'_>) -> Step {
-    let lead = match site::appoint(view, site::furthest(view)) {
-        Ok(lead) => lead,
+    let leader = match site::ensure_leader(view, site::most_advanced(view)) {
+        Ok(leader) => leader,
         Err(decision) => return Step::Wait(Wait::blocked(*decision)),
     };
-    let receives = site::standby(view, lead).is_some_and(|standby| standby.upstream.is_some());
+    let receives = site::standby(view, leader).is_some_and(|standby| standby.upstream.is_some());
     let decision = if receives {
-        let reason = Reason::shut(
+        let reason = Reason::blocked(
             ID,
             format!(
                 "node \"{}\" is still receiving WAL from the source cluster",
-                view.name(lead)
+                view.name(leader)
             ),
             "No action is needed. The node disconnects shortly.",
         );
         Decision::wait("wait-for-the-end-of-the-stream", reason)
     } else {
-        creation::grant(view, lead)
+        bootstrap::grant_first_epoch(view, leader)
     };
     Step::Wait(Wait::blocked(decision))
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 pub(super) enum Step {
     /// The coordinator has nothing to do.
     Idle,
-    Act(Decision<ClusterAction>),
+    Execute(Decision<ClusterAction>),
     /// Work that disrupts clients or a node. A pause, a conflict or the schedule can delay it.
     Start(Start),
     Wait(Wait),
@@ -44,13 +44,13 @@ pub(super) struct Wait {
 
 impl Step {
     pub fn propose(rule: &str, command: Command) -> Step {
-        Step::Act(Decision::act(rule, ClusterAction::Propose(command)))
+        Step::Execute(Decision::execute(rule, ClusterAction::Propose(command)))
     }
 }
 
 impl Wait {
     /// Creates a wait for a step that is making progress.
-    pub fn working(decision: Decision<ClusterAction>) -> Wait {
+    pub fn in_progress(decision: Decision<ClusterAction>) -> Wait {
         Wait {
             decision,
             error: None,
@@ -62,11 +62,11 @@ impl Wait {
 
     /// Creates a wait whose error consists of the blocked checks of `decision`, if there are any.
     pub fn blocked(decision: Decision<ClusterAction>) -> Wait {
-        let closed = decision.reasons.iter().filter(|reason| !reason.open);
-        let found: Vec<&str> = closed.map(|reason| reason.found.as_str()).collect();
+        let blocked_checks = decision.reasons.iter().filter(|reason| !reason.open);
+        let details: Vec<&str> = blocked_checks.map(|reason| reason.found.as_str()).collect();
         Wait {
-            error: (!found.is_empty()).then(|| StepError::retry(found.join("; "))),
-            ..Wait::working(decision)
+            error: (!details.is_empty()).then(|| StepError::retry(details.join("; "))),
+            ..Wait::in_progress(decision)
         }
     }
 
@@ -79,7 +79,7 @@ impl Wait {
         decision: Decision<ClusterAction>,
     ) -> Wait {
         let name = view.name(node);
-        let report = view.fresh(node);
+        let report = view.fresh_report(node);
         let pg = report.and_then(|report| report.pg.as_ref());
         let message = match failure.or_else(|| pg?.trouble.as_deref()) {
             _ if report.is_none() => Some(format!("node \"{name}\" is not reporting")),
@@ -90,11 +90,11 @@ impl Wait {
         Wait {
             error: message.map(StepError::retry),
             deadline: (!attempting).then_some(STEP_DEADLINE),
-            ..Wait::working(decision)
+            ..Wait::in_progress(decision)
         }
     }
 
-    pub fn needing(mut self, nodes: impl IntoIterator<Item = NodeId>) -> Wait {
+    pub fn requiring_nodes(mut self, nodes: impl IntoIterator<Item = NodeId>) -> Wait {
         self.needs.extend(nodes);
         self
     }
@@ -105,7 +105,7 @@ impl Wait {
     }
 
     /// Returns the error's message, or `otherwise`.
-    pub fn obstacle<'a>(&'a self, otherwise: &'a str) -> &'a str {
+    pub fn error_message_or<'a>(&'a self, otherwise: &'a str) -> &'a str {
         self.error.as_ref().map_or(otherwise, |error| &error.message)
     }
 }

@@ -2,11 +2,11 @@
 
 use super::step::{Step, Wait};
 use crate::cluster::{
-    ClusterState, Command, Switchover, SwitchoverPhase, SyncMode, Unfit, choose_target, fit_for_switchover,
-    keeps_all_slots,
+    ClusterState, Command, Switchover, SwitchoverPhase, SyncMode, TargetError, choose_target, check_switchover_target,
+    check_logical_slots,
 };
 use crate::decide::Decision;
-use crate::decide::cluster::{ClusterAction, CoordinatorView, FRESH};
+use crate::decide::cluster::{ClusterAction, CoordinatorView, REPORT_MAX_AGE};
 use crate::ids::NodeId;
 use crate::reason::Reason;
 use crate::time::MonoTime;
@@ -16,40 +16,40 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The maximum lag of the target, in bytes, when the old primary is ordered to stop.
-const LAG_ALLOWED: u64 = 16 << 20;
+const MAX_TARGET_LAG: u64 = 16 << 20;
 
 pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switchover) -> Step {
     if running.epoch != view.state.epoch {
         return Step::Fail("the epoch in which the switchover was requested has ended".to_owned());
     }
     if running.phase == SwitchoverPhase::Stopping {
-        let reason = Reason::shut(
+        let reason = Reason::blocked(
             "old-primary-stopped",
             format!("primary \"{}\" is shutting down", view.name(holder)),
             "Wait for the last session to end. Run \"pgctl explain\" on the primary to list the \
              blocking sessions.",
         );
-        return Step::Wait(Wait::working(Decision::wait("switchover-stopping", reason)));
+        return Step::Wait(Wait::in_progress(Decision::wait("switchover-stopping", reason)));
     }
     let reasons = switchover_checks(&view.state, &view.reports, view.now, holder, running.to);
-    let report = view.fresh(holder);
+    let report = view.fresh_report(holder);
     let prepared = report.is_some_and(|report| report.prepared_for.as_ref() == Some(&running.request));
     if prepared && reasons.iter().all(|reason| reason.open) {
         let command = Command::StopForSwitchover {
             request: running.request.clone(),
             at: view.wall,
         };
-        let decision = Decision::act("switchover-stop", ClusterAction::Propose(command));
-        return Step::Act(Decision { reasons, ..decision });
+        let decision = Decision::execute("switchover-stop", ClusterAction::Propose(command));
+        return Step::Execute(Decision { reasons, ..decision });
     }
     let mut wait = Wait::blocked(Decision {
         reasons,
-        ..Decision::rest("switchover-preparing")
+        ..Decision::idle("switchover-preparing")
     });
     // The primary limits its own preparation.
     let preparation = report.and_then(|report| report.preparation.as_ref());
     if let Some(preparation) = preparation.filter(|preparation| preparation.request == running.request) {
-        wait.decision.reasons.push(Reason::shut(
+        wait.decision.reasons.push(Reason::blocked(
             "switchover-is-quick",
             &preparation.obstacle,
             "Wait. The primary continues to serve clients.",
@@ -60,35 +60,35 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switcho
     let failure = format!(
         "not ready within {} s: {}; the primary is unchanged",
         limit.as_secs(),
-        wait.obstacle("the checkpoint on the primary did not finish")
+        wait.error_message_or("the checkpoint on the primary did not finish")
     );
     let since = view.memory.switchover_since.unwrap_or(view.now);
     Step::Wait(wait.until(since.plus(limit), failure))
 }
 
-/// Returns the node `wanted`, or else the best standby, provided that it can be promoted.
-pub(super) fn target(view: &CoordinatorView<'_>, wanted: Option<NodeId>) -> Result<NodeId, Unfit> {
+/// Returns the node `requested`, or else the best standby, provided that it can be promoted.
+pub(super) fn select_target(view: &CoordinatorView<'_>, requested: Option<NodeId>) -> Result<NodeId, TargetError> {
     let age = |node| {
         let (at, _) = view.reports.reports.get(&node)?;
         Some(view.now.since(*at))
     };
-    let to = match wanted {
-        Some(to) => fit_for_switchover(&view.state, &view.reports, age, to).map(|_| to),
+    let to = match requested {
+        Some(to) => check_switchover_target(&view.state, &view.reports, age, to).map(|_| to),
         None => choose_target(&view.state, &view.reports, age),
     }?;
-    keeps_all_slots(&view.state, &view.reports, to).map(|()| to)
+    check_logical_slots(&view.state, &view.reports, to).map(|()| to)
 }
 
 /// The inputs of the switchover checks, which every node has.
-struct Known<'a> {
+struct CheckInputs<'a> {
     state: &'a ClusterState,
     reports: &'a ClusterView,
     now: MonoTime,
 }
 
-impl Known<'_> {
+impl CheckInputs<'_> {
     fn fresh(&self, node: NodeId) -> Option<&NodeReport> {
-        self.reports.fresh(node, self.now, FRESH).map(|report| &**report)
+        self.reports.fresh(node, self.now, REPORT_MAX_AGE).map(|report| &**report)
     }
 
     fn name(&self, node: NodeId) -> String {
@@ -105,10 +105,10 @@ pub fn switchover_checks(
     holder: NodeId,
     to: NodeId,
 ) -> Vec<Reason> {
-    let view = &Known { state, reports, now };
+    let view = &CheckInputs { state, reports, now };
     if to == holder {
         // In an in-place restart the target is the primary itself, which has all its WAL.
-        return vec![free_to_release(view, to)];
+        return vec![voters_can_release(view, to)];
     }
     let target = view.name(to);
     let primary = view
@@ -119,7 +119,7 @@ pub fn switchover_checks(
             _ => None,
         });
     let Some(primary) = primary else {
-        return vec![Reason::shut(
+        return vec![Reason::blocked(
             "primary-serves",
             format!(
                 "node \"{}\" has not recently reported as primary",
@@ -132,30 +132,30 @@ pub fn switchover_checks(
         .standbys
         .iter()
         .filter(|standby| standby.streaming)
-        .find_map(|standby| Some((view.state.follower(to, &standby.application_name)?, standby)));
+        .find_map(|standby| Some((view.state.parse_application_name(to, &standby.application_name)?, standby)));
     let behind = connection.map(|(_, standby)| primary.position.lsn.bytes_since(standby.flush));
     let streams = match behind {
-        None => Reason::shut(
+        None => Reason::blocked(
             "target-streams",
             format!("node \"{target}\" is not streaming from the primary"),
             format!("Start node \"{target}\" and check \"pgctl explain\"."),
         ),
-        Some(bytes) if bytes > LAG_ALLOWED => Reason::shut(
+        Some(bytes) if bytes > MAX_TARGET_LAG => Reason::blocked(
             "target-streams",
             format!(
                 "node \"{target}\" is {} behind (limit: {})",
                 Size(bytes),
-                Size(LAG_ALLOWED)
+                Size(MAX_TARGET_LAG)
             ),
             "Wait for the standby to catch up, or choose another node.",
         ),
-        Some(bytes) => Reason::open(
+        Some(bytes) => Reason::passed(
             "target-streams",
             format!("node \"{target}\" is {} behind", Size(bytes)),
         ),
     };
     let in_sync = view.state.settings.sync_mode == SyncMode::Async
-        || (!view.state.sync_unsettled()
+        || (!view.state.has_multiple_sync_rules()
             && view
                 .state
                 .sync_rule()
@@ -164,40 +164,40 @@ pub fn switchover_checks(
                     rule.lists(replica) || view.state.replaces_synchronous_target(to)
                 }));
     let member = if in_sync {
-        Reason::open(
+        Reason::passed(
             "target-in-sync",
             format!("node \"{target}\" is in the synchronous set"),
         )
     } else {
-        Reason::shut(
+        Reason::blocked(
             "target-in-sync",
             format!("node \"{target}\" is not in the synchronous set, or the set is changing"),
             "A streaming standby joins the set automatically unless it is in maintenance.",
         )
     };
     let alive = if view.fresh(to).is_some() {
-        Reason::open("target-reports", format!("node \"{target}\" is reporting"))
+        Reason::passed("target-reports", format!("node \"{target}\" is reporting"))
     } else {
-        Reason::shut(
+        Reason::blocked(
             "target-reports",
             format!("node \"{target}\" has not reported recently"),
             format!("Start the agent on node \"{target}\"."),
         )
     };
-    vec![alive, streams, member, free_to_release(view, to)]
+    vec![alive, streams, member, voters_can_release(view, to)]
 }
 
 /// Checks that the target and a majority of the voters could release the lease immediately. A restarted agent releases
 /// nothing during its quarantine, and the cluster would have no primary for that long.
-fn free_to_release(view: &Known<'_>, to: NodeId) -> Reason {
+fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
     const ID: &str = "voters-may-release";
     let free = |node: &NodeId| {
         view.fresh(*node)
             .is_some_and(|report| report.voter.quarantine.is_zero())
     };
     let voters: BTreeSet<NodeId> = view.state.voters.all().into_iter().filter(free).collect();
-    if free(&to) && view.state.voters.majority(&voters) {
-        return Reason::open(
+    if free(&to) && view.state.voters.is_majority(&voters) {
+        return Reason::passed(
             ID,
             "the target and a majority of the voters can release the lease immediately",
         );
@@ -213,7 +213,7 @@ fn free_to_release(view: &Known<'_>, to: NodeId) -> Reason {
         .filter(|node| !free(node))
         .map(|node| view.name(node))
         .collect();
-    Reason::shut(
+    Reason::blocked(
         ID,
         format!(
             "agents that just restarted or are not reporting cannot release the lease yet: {}",

@@ -1,0 +1,330 @@
+//! Checks the credential, role and size of each request, and writes its audit record.
+
+use super::audit_log::{AuditRecord, STARTED};
+use super::reflection::is_reflection;
+use super::errors::refuse;
+use super::request_state::{AuditDetail, RequestState};
+use super::{arguments, revocation};
+use agent_core::redact;
+use agent_ports::connections::ClientIdentity;
+use futures::future::BoxFuture;
+use http_body_util::Full;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Instant;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::server::NamedService;
+use tonic::{Code, Status};
+use trust::Role;
+
+/// The maximum size of the arguments, and of the change, in an audit record.
+const RECORDED_BYTES: usize = 16 << 10;
+/// Smaller, so that viewers and denied requests cannot quickly displace other records.
+const UNPRIVILEGED_RECORDED_BYTES: usize = 1 << 10;
+
+/// A gRPC service behind these checks.
+#[derive(Clone)]
+pub struct Authorized<S> {
+    service: S,
+    request_state: Arc<RequestState>,
+}
+
+impl<S> Authorized<S> {
+    pub fn new(service: S, request_state: &Arc<RequestState>) -> Authorized<S> {
+        Authorized {
+            service,
+            request_state: request_state.clone(),
+        }
+    }
+}
+
+impl<S: NamedService> NamedService for Authorized<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<http::Request<Body>> for Authorized<S>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
+    S::Future: Send + 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let Some(visitor) = request.extensions().get::<ClientIdentity>().cloned() else {
+            let unknown = refuse(
+                Code::Unauthenticated,
+                "nobody",
+                "internal error: request has no client identity",
+                "Restart this agent and report the error as a bug.",
+            );
+            return Box::pin(std::future::ready(Ok(unknown.into_http())));
+        };
+        if visitor.caller.role == Role::Agent && required_role(request.uri().path()).0 == Role::Agent {
+            return Box::pin(self.service.call(request));
+        }
+        // Take the instance for which `poll_ready` succeeded.
+        let spare = self.service.clone();
+        let mut service = std::mem::replace(&mut self.service, spare);
+        let request_state = self.request_state.clone();
+        Box::pin(async move {
+            if is_reflection(service_and_method(request.uri().path()).0) {
+                // The request is a stream, so its body cannot be read in advance.
+                let permitted = match role_permits(visitor.caller.role, Role::Viewer) {
+                    true => request_state.verify(&visitor.caller),
+                    false => Err(permission_denied(&visitor, Role::Viewer, "ServerReflectionInfo")),
+                };
+                if let Err(status) = permitted {
+                    return Ok(status.into_http());
+                }
+                let response = service.call(request).await?;
+                return Ok(response.map(|body| revocation::while_valid(body, request_state, visitor.caller, false)));
+            }
+            let (request, call) = match check_request(request_state, visitor, request).await {
+                Ok(admitted) => admitted,
+                Err(status) => return Ok(status.into_http()),
+            };
+            let response = service.call(request).await?;
+            Ok(call.finish(response).await)
+        })
+    }
+}
+
+/// An accepted request.
+struct Call {
+    request_state: Arc<RequestState>,
+    visitor: ClientIdentity,
+    streams: bool,
+    /// `None` if the request is not audited.
+    record: Option<AuditRecord>,
+}
+
+async fn check_request(
+    request_state: Arc<RequestState>,
+    visitor: ClientIdentity,
+    request: http::Request<Body>,
+) -> Result<(http::Request<Body>, Call), Status> {
+    let (head, body) = request.into_parts();
+    let (required, method) = required_role(head.uri.path());
+    // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
+    let mut audited = required != Role::Viewer || method == "CheckSettings";
+    let permitted = role_permits(visitor.caller.role, required);
+    let trusted = permitted && !request_state.is_revoked(&visitor.caller);
+    let read = arguments::read(head.uri.path(), body, trusted.then_some(visitor.caller.role)).await;
+    // A comparison takes one request per table. It is recorded, and counted against the rate limit, by its first.
+    let continues =
+        |fields: &serde_json::Value| fields["after_table"].as_str().is_some_and(|it| !it.is_empty());
+    audited &= !(method == "Compare" && read.as_ref().is_ok_and(|(_, decoded)| continues(&decoded.fields)));
+    // Verify after reading: a client can delay the body until its credential has expired.
+    let checked = request_state.verify(&visitor.caller).and_then(|()| {
+        if !permitted {
+            return Err(permission_denied(&visitor, required, &method));
+        }
+        let (bytes, decoded) = read.as_ref().map_err(Status::clone)?;
+        arguments::check_sizes(&method, "", &decoded.fields)?;
+        if audited && !request_state.try_acquire_token(&visitor, Instant::now()) {
+            return Err(rate_limit_error());
+        }
+        Ok((bytes.clone(), decoded.streams))
+    });
+    let (recorded, outcome, limit) = match &checked {
+        Ok(_) if required == Role::Viewer => (audited, STARTED, UNPRIVILEGED_RECORDED_BYTES),
+        Ok(_) => (audited, STARTED, RECORDED_BYTES),
+        Err(status) => (
+            request_state.try_acquire_token(&visitor, Instant::now()),
+            status.message(),
+            UNPRIVILEGED_RECORDED_BYTES,
+        ),
+    };
+    let record = recorded.then(|| {
+        let fields = read.map(|(_, decoded)| arguments::for_audit(decoded.fields));
+        AuditRecord {
+            id: Some(uuid::Uuid::new_v4().to_string()),
+            at_unix_ms: agent_ports::wall_time::stamp().0,
+            by: visitor.caller.to_string(),
+            from: visitor.from.ip().to_string(),
+            method,
+            arguments: limits::truncate(&fields.unwrap_or_default(), limit),
+            what: String::new(),
+            outcome: outcome.to_owned(),
+        }
+    });
+    if let Some(record) = &record {
+        request_state.log.write(record.clone()).await;
+    }
+    let (bytes, streams) = checked?;
+    let request = http::Request::from_parts(head, Body::new(Full::new(bytes)));
+    Ok((
+        request,
+        Call {
+            request_state,
+            visitor,
+            streams,
+            record,
+        },
+    ))
+}
+
+impl Call {
+    async fn finish(self, response: http::Response<Body>) -> http::Response<Body> {
+        // A rejection is reported in the headers. The cluster's events report the result of a streamed operation.
+        let refused = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
+        let changes = self.record.is_some();
+        if let Some(mut record) = self.record {
+            record.outcome = redact::text(refused.as_ref().map_or("taken", Status::message));
+            if let Some(detail) = response.extensions().get::<AuditDetail>() {
+                record.what = limits::truncate(&redact::record(&detail.0), RECORDED_BYTES);
+            }
+            self.request_state.log.write(record).await;
+        }
+        if !self.streams || refused.is_some() {
+            return response;
+        }
+        let (request_state, caller) = (self.request_state, self.visitor.caller);
+        response.map(|body| revocation::while_valid(body, request_state, caller, changes))
+    }
+}
+
+fn rate_limit_error() -> Status {
+    refuse(
+        Code::ResourceExhausted,
+        "too-often",
+        "rate limit exceeded: more than 100 change requests from this client in a short time",
+        "Retry in a few seconds. Check \"pgctl audit log\" for a program that repeats requests.",
+    )
+}
+
+fn permission_denied(visitor: &ClientIdentity, needed: Role, method: &str) -> Status {
+    tracing::warn!(method, by = %visitor.caller, from = %visitor.from, needed = %needed, "refused");
+    refuse(
+        Code::PermissionDenied,
+        "not-allowed",
+        format!(
+            "permission denied: {method} requires role \"{needed}\", but the credential is for {}",
+            visitor.caller
+        ),
+        "Ask an administrator who can read the cluster secret to run \"pgctl access grant NAME --role \
+         ROLE\".",
+    )
+}
+
+/// Returns whether `role` satisfies `needed`. Roles are ordered, except that only a joiner may fetch the cluster
+/// secret.
+fn role_permits(role: Role, needed: Role) -> bool {
+    match needed {
+        Role::Joiner => role == Role::Joiner,
+        _ => role >= needed,
+    }
+}
+
+fn service_and_method(path: &str) -> (&str, &str) {
+    path.trim_start_matches('/').rsplit_once('/').unwrap_or_default()
+}
+
+/// Returns the role that an RPC requires, and its method name. RPCs that are not listed are restricted to agents.
+fn required_role(path: &str) -> (Role, String) {
+    let (service, method) = service_and_method(path);
+    let role = match (service, method) {
+        ("pgctl.control.v1.Control", "Join") => Role::Joiner,
+        (
+            "pgctl.control.v1.Control",
+            "GetCluster"
+            | "Explain"
+            | "Events"
+            | "PreviewFailover"
+            | "GetSettings"
+            | "GetPastSettings"
+            | "CheckSettings"
+            | "GetAccesses"
+            | "GetAudit"
+            | "GetServerAuthorities",
+        )
+        | ("pgctl.archive.v1.Archive", "Status" | "Schedule")
+        | ("pgctl.procedure.v1.Procedures", "List" | "Get" | "Watch" | "PlanRestart")
+        | ("pgctl.rollout.v1.Rollout", "GetStatus" | "History")
+        | ("pgctl.upgrade.v1.Upgrade", "GetStatus") => Role::Viewer,
+        (
+            "pgctl.control.v1.Control",
+            "Switchover" | "PlanSwitchover" | "Failover" | "Pause" | "Resume" | "Maintenance" | "FenceNode"
+            | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew",
+        )
+        | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CreateDump")
+        // The service requires an administrator for the kinds that only an administrator can start.
+        | ("pgctl.procedure.v1.Procedures", "Pause" | "Resume" | "Cancel")
+        | ("pgctl.rollout.v1.Rollout", "Schema" | "Versions")
+        | ("pgctl.upgrade.v1.Upgrade", "Plan" | "Compare") => Role::Operator,
+        (
+            "pgctl.control.v1.Control",
+            "ChangeSettings" | "AddMember" | "RemoveMember" | "TagMember" | "ConfirmOff" | "ChangeAccess"
+            | "ChangePasswords" | "DirectSite" | "CheckReachability",
+        )
+        | ("pgctl.archive.v1.Archive", "RestoreCluster")
+        | ("pgctl.rollout.v1.Rollout", "Trace" | "Start" | "Direct" | "Janitor")
+        | ("pgctl.upgrade.v1.Upgrade", "Start" | "Direct") => Role::Admin,
+        _ => Role::Agent,
+    };
+    (role, limits::truncate(method, 100))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the RPC paths in a `.proto` service definition.
+    fn rpc_paths(definition: &str) -> Vec<String> {
+        let after = |line: &str, word: &str| line.trim().strip_prefix(word).map(str::to_owned);
+        let package = definition
+            .lines()
+            .find_map(|line| after(line, "package "))
+            .expect("a package");
+        let service = definition
+            .lines()
+            .find_map(|line| after(line, "service "))
+            .expect("a service");
+        let methods = definition.lines().filter_map(|line| after(line, "rpc "));
+        methods
+            .map(|method| {
+                let method = method.split('(').next().unwrap_or_default().to_owned();
+                format!(
+                    "/{}.{}/{method}",
+                    package.trim_end_matches(';'),
+                    service.trim_end_matches(" {")
+                )
+            })
+            .collect()
+    }
+
+    #[test]
+    fn only_internal_rpcs_require_agent_role() {
+        let proto = |name: &str| {
+            let path = format!("{}/../../proto/proto/{name}.proto", env!("CARGO_MANIFEST_DIR"));
+            rpc_paths(&std::fs::read_to_string(path).expect("a definition"))
+        };
+        let agent_only = ["SwitchWal", "FetchWal", "Admit", "Inherit"];
+        for path in ["control", "archive", "procedure", "rollout", "upgrade"]
+            .into_iter()
+            .flat_map(proto)
+        {
+            let (role, method) = required_role(&path);
+            let expected = agent_only.contains(&method.as_str());
+            assert_eq!(role == Role::Agent, expected, "{path} needs {role}");
+            assert!(expected || proto::decode_request(&path, &[]).is_some(), "{path}");
+        }
+        for path in ["peer", "supervision"].into_iter().flat_map(proto) {
+            assert_eq!(required_role(&path).0, Role::Agent, "{path}");
+        }
+        for malformed in ["", "/", "GetCluster", "/GetCluster", "/pgctl.control.v1.Control/"] {
+            assert_eq!(required_role(malformed).0, Role::Agent, "{malformed:?}");
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Tests switchover and manual failover requests.
+
+use crate::switchover_progress::{Kind, WatchedRequest, stage};
+use agent_core::cluster::{Cause, ClusterState, Command};
+use agent_core::ids::{Epoch, RequestId};
+use agent_core::time::WallTime;
+use agent_core::view::{NodeReport, Server};
+use proto::control as wire;
+use proto::control::control_server::Control;
+use std::time::Duration;
+use tokio_stream::StreamExt;
+use tonic::{Code, Request};
+
+use super::fixture::*;
+
+#[tokio::test]
+async fn switchover_picks_most_advanced_standby_and_streams_progress() {
+    let rig = control_fixture();
+    let mut stream = rig.switchover("s1", "").await.expect("started");
+    let progress = next(&mut stream).await;
+    assert_eq!(progress.phase, "preparing");
+    assert!(progress.message.contains("n3"), "{}", progress.message);
+    let request = RequestId("s1".to_owned());
+    rig.consensus
+        .apply(&Command::StopForSwitchover {
+            request,
+            at: WallTime(2),
+        })
+        .expect("applied");
+    assert_eq!(next(&mut stream).await.phase, "stopping");
+    rig.grant(N3, Cause::Switchover);
+    assert_eq!(next(&mut stream).await.phase, "granted");
+    rig.open_gate();
+    let progress = next(&mut stream).await;
+    let outcome = progress.outcome.expect("the end");
+    assert!(outcome.succeeded);
+    assert_eq!(
+        (outcome.from.as_str(), outcome.to.as_str(), outcome.epoch),
+        ("n1", "n3", 6)
+    );
+    assert!(stream.next().await.is_none());
+}
+
+#[tokio::test]
+async fn aborted_switchover_reports_reason() {
+    let rig = control_fixture();
+    let mut stream = rig.switchover("s1", "n2").await.expect("started");
+    assert_eq!(next(&mut stream).await.phase, "preparing");
+    let request = RequestId("s1".to_owned());
+    rig.consensus
+        .apply(&Command::EndSwitchover {
+            request,
+            why: "n2 lags".to_owned(),
+            at: WallTime(2),
+        })
+        .expect("applied");
+    let progress = next(&mut stream).await;
+    assert_eq!(
+        (progress.phase.as_str(), progress.message.as_str()),
+        ("failed", "n2 lags")
+    );
+    assert!(!progress.outcome.expect("the end").succeeded);
+}
+
+#[tokio::test]
+async fn repeated_switchover_request_is_deduplicated() {
+    let rig = control_fixture();
+    let _first = rig.switchover("s1", "n2").await.expect("started");
+    // n2 is no longer eligible, but the repeated request must not be validated again.
+    rig.make_report_stale(N2);
+    let mut second = rig.switchover("s1", "n2").await.expect("joined");
+    assert_eq!(next(&mut second).await.phase, "preparing");
+    assert_eq!(rig.consensus.proposals(), 1);
+    rig.grant(N2, Cause::Switchover);
+    rig.open_gate();
+    let mut third = rig.switchover("s1", "n2").await.expect("joined after its end");
+    assert!(next(&mut third).await.outcome.expect("the end").succeeded);
+}
+
+fn set_report(rig: &ControlFixture, report: NodeReport) {
+    let mut reports = rig.overview.reports.lock().expect("no panic");
+    reports.insert(report.node, (Duration::ZERO, report));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_switchover_waits_for_a_restarting_target_unless_the_primary_changes() {
+    for primary_changes in [false, true] {
+        let rig = control_fixture();
+        set_report(&rig, report(N2, Server::Starting));
+        let (started, ()) = tokio::join!(rig.switchover("s1", "n2"), async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            set_report(&rig, standby(N2, 1000));
+            if primary_changes {
+                rig.grant(N3, Cause::Failover);
+            }
+        });
+        assert_eq!(started.is_ok(), !primary_changes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejects_ineligible_switchover_targets() {
+    let rig = control_fixture();
+    for (to, id) in [
+        ("n9", "not-a-member"),
+        ("w4", "witness"),
+        ("n1", "already-primary"),
+    ] {
+        assert_rejected(rig.switchover("s1", to).await, Code::FailedPrecondition, id);
+    }
+    rig.make_report_stale(N2);
+    assert_rejected(
+        rig.switchover("s1", "n2").await,
+        Code::FailedPrecondition,
+        "target-is-gone",
+    );
+    rig.make_report_stale(N3);
+    assert_rejected(
+        rig.switchover("s1", "").await,
+        Code::FailedPrecondition,
+        "no-target",
+    );
+    assert_eq!(rig.consensus.proposals(), 0);
+}
+
+#[tokio::test]
+async fn rejects_concurrent_switchover() {
+    let rig = control_fixture();
+    let _first = rig.switchover("s1", "n2").await.expect("started");
+    assert_rejected(
+        rig.switchover("s2", "n3").await,
+        Code::FailedPrecondition,
+        "switchover-running",
+    );
+}
+
+#[tokio::test]
+async fn lossy_failover_requires_accepting_data_loss() {
+    let rig = control_fixture();
+    rig.make_report_stale(N1);
+    rig.make_report_stale(N3);
+    let preview = wire::PreviewFailoverRequest { to: "n2".to_owned() };
+    let risk = rig
+        .service
+        .preview_failover(Request::new(preview))
+        .await
+        .expect("a preview")
+        .into_inner();
+    assert_eq!(
+        (risk.bytes_at_risk, risk.span_at_risk_ms),
+        (Some(0x100), Some(60_000))
+    );
+    assert!(!risk.acknowledged_is_safe && risk.target_ready);
+    let status = rig.failover("n2", false).await.expect_err("refused");
+    assert!(status.message().contains("256 B"), "{}", status.message());
+    assert_rejected(
+        rig.failover("n2", false).await,
+        Code::FailedPrecondition,
+        "data-loss-not-accepted",
+    );
+    let mut stream = rig.failover("n2", true).await.expect("ordered");
+    assert_eq!(next(&mut stream).await.phase, "ordered");
+    rig.grant(N2, Cause::ManualFailover);
+    assert_eq!(next(&mut stream).await.phase, "granted");
+    rig.open_gate();
+    assert!(next(&mut stream).await.outcome.expect("the end").succeeded);
+}
+
+#[tokio::test]
+async fn lossless_failover_needs_no_confirmation() {
+    let rig = control_fixture();
+    rig.make_report_stale(N1);
+    assert_rejected(
+        rig.failover("n1", true).await,
+        Code::FailedPrecondition,
+        "already-primary",
+    );
+    let mut stream = rig.failover("n3", false).await.expect("ordered");
+    assert_eq!(next(&mut stream).await.phase, "ordered");
+}
+
+#[tokio::test]
+async fn dropped_failover_request_reports_failure() {
+    let rig = control_fixture();
+    let mut stream = rig.failover("n3", true).await.expect("ordered");
+    assert_eq!(next(&mut stream).await.phase, "ordered");
+    let request = RequestId("f1".to_owned());
+    rig.consensus
+        .apply(&Command::DropFailoverOrder {
+            request,
+            why: "n3 went away".to_owned(),
+            at: WallTime(3),
+        })
+        .expect("applied");
+    let progress = next(&mut stream).await;
+    assert_eq!(
+        (progress.phase.as_str(), progress.message.as_str()),
+        ("failed", "n3 went away")
+    );
+}
+
+#[test]
+fn waits_for_request_not_yet_applied() {
+    let state = ClusterState::default();
+    for kind in [Kind::Switchover, Kind::Failover] {
+        let request = RequestId("x".to_owned());
+        let watched = WatchedRequest {
+            request,
+            kind,
+            from: None,
+            to: N2,
+            epoch: Epoch(0),
+        };
+        assert_eq!(stage(&state, &watched), None);
+    }
+}

@@ -1,0 +1,84 @@
+//! Requests that only the agent on the target server's node can execute.
+
+use super::validate_request::{previous_result, member};
+use super::control_service::ControlService;
+use super::errors;
+use agent_core::cluster::{Command, PROCEDURE_LEVEL, ProcedureCommand};
+use agent_ports::Consensus;
+use agent_ports::grpc_error::request_id;
+use agent_ports::wall_time::stamp;
+use proto::control as wire;
+use tonic::{Response, Status};
+
+/// Rejects the request unless this is the agent of node `name`.
+pub(super) fn require_local_node(consensus: &dyn Consensus, name: &str, action: &str) -> Result<(), Status> {
+    let state = consensus.state();
+    let node = member(&state, name)?;
+    if node == consensus.node_id() {
+        return Ok(());
+    }
+    let peer = state.members.get(&node).map(|member| member.peer.clone());
+    Err(errors::conflict(
+        "not-its-agent",
+        format!("only the agent of node \"{name}\" can {action}"),
+        &format!("Retry with \"--endpoint {}\".", peer.unwrap_or_default()),
+    ))
+}
+
+/// Starts the reinitialization of this agent's standby.
+pub(super) async fn reinit(
+    service: &ControlService,
+    message: wire::CopyAnewRequest,
+) -> Result<Response<wire::Change>, Status> {
+    let wire::CopyAnewRequest {
+        request,
+        name,
+        delete_old_data,
+    } = message;
+    let request = request_id(request)?;
+    require_local_node(
+        service.consensus.as_ref(),
+        &name,
+        "reinitialize its data directory",
+    )?;
+    let state = service.consensus.state();
+    if previous_result(&state, &request)?.is_some() {
+        return Ok(Response::new(wire::Change { changed: true }));
+    }
+    let accepted = to_response(
+        "not-copied",
+        &name,
+        service.server.check_reinit(delete_old_data).await,
+    )?;
+    if state.level < PROCEDURE_LEVEL {
+        service.server.reinit_unrecorded(state.epoch, delete_old_data);
+        return Ok(accepted);
+    }
+    let command = Box::new(ProcedureCommand::RequestReinit {
+        node: service.consensus.node_id(),
+        delete_old_data,
+    });
+    service
+        .propose(Command::Procedure {
+            request: Some(request),
+            act: command,
+            at: stamp(),
+        })
+        .await?;
+    Ok(accepted)
+}
+
+pub(super) fn to_response(
+    id: &str,
+    name: &str,
+    outcome: Result<(), String>,
+) -> Result<Response<wire::Change>, Status> {
+    match outcome {
+        Ok(()) => Ok(Response::new(wire::Change { changed: true })),
+        Err(why) => Err(errors::conflict(
+            id,
+            format!("node \"{name}\": {why}"),
+            "Check the node with \"pgctl list\".",
+        )),
+    }
+}

@@ -1,0 +1,290 @@
+//! Streams the progress of a switchover or a manual failover.
+//!
+//! The stages derive from the replicated state alone, so any agent can report them, even if the agent that received the
+//! request has died.
+
+use super::control_service::ControlService;
+use super::{milliseconds, errors, visibility};
+use agent_core::cluster::{Cause, ClusterState, SwitchoverPhase};
+use agent_core::ids::{Epoch, NodeId, RequestId};
+use agent_core::view::Server;
+use agent_ports::{Consensus, Overview};
+use proto::control as wire;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+/// A stream of progress messages that ends with the request's outcome.
+pub(super) type ProgressStream = ReceiverStream<Result<wire::Progress, Status>>;
+
+/// Grace period beyond the switchover's own deadlines, after which the outcome is reported as unknown.
+const GRACE_PERIOD: Duration = Duration::from_secs(15);
+
+const POLL: Duration = Duration::from_secs(1);
+
+/// The request whose progress is reported.
+#[derive(Debug, Clone)]
+pub(super) struct WatchedRequest {
+    pub(super) request: RequestId,
+    pub(super) kind: Kind,
+    pub(super) from: Option<NodeId>,
+    pub(super) to: NodeId,
+    /// The latest epoch before the request.
+    pub(super) epoch: Epoch,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Switchover,
+    Failover,
+}
+
+/// The current stage of a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Stage {
+    pub(super) phase: &'static str,
+    pub(super) message: String,
+    /// Whether the request succeeded, or `None` while it is in progress.
+    pub(super) success: Option<bool>,
+}
+
+fn in_progress(phase: &'static str, message: String) -> Stage {
+    Stage {
+        phase,
+        message,
+        success: None,
+    }
+}
+
+fn finished(succeeded: bool, message: String) -> Stage {
+    Stage {
+        phase: if succeeded { "done" } else { "failed" },
+        message,
+        success: Some(succeeded),
+    }
+}
+
+/// Streams each new stage until the request finishes.
+pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest) -> ProgressStream {
+    let (consensus, overview) = (Arc::clone(&service.consensus), Arc::clone(&service.overview));
+    let (sender, receiver) = mpsc::channel(16);
+    tokio::spawn(async move {
+        let started = Instant::now();
+        let deadline = consensus
+            .state()
+            .settings
+            .switchover_deadline_ms
+            .saturating_mul(2);
+        let deadline = Duration::from_millis(deadline).saturating_add(GRACE_PERIOD);
+        // A checkpoint, shutdown or promotion may take arbitrarily long. The agents abort those that stall.
+        let overdue = async {
+            let mut idle = Duration::ZERO;
+            while idle < deadline {
+                tokio::time::sleep(POLL).await;
+                let state = consensus.state();
+                let stopping = state
+                    .switchover
+                    .as_ref()
+                    .is_some_and(|running| running.phase == SwitchoverPhase::Stopping);
+                let promoting = state.epoch > watched.epoch && state.promotion.is_none();
+                let reports = overview.view();
+                let holder = state
+                    .holder
+                    .filter(|holder| overview.report_age(*holder).is_some_and(|age| age < GRACE_PERIOD));
+                let working = holder
+                    .and_then(|holder| reports.reports.get(&holder))
+                    .is_some_and(|(_, report)| {
+                        let replays = report
+                            .pg
+                            .as_ref()
+                            .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
+                        let busy = report
+                            .explain
+                            .iter()
+                            .any(|reason| reason.id == "server-free" && !reason.open);
+                        report.preparation.is_some()
+                            || (stopping && busy)
+                            || (promoting
+                                && replays
+                                && report.holder.is_some_and(|held| !held.left.is_zero()))
+                    });
+                idle = if working { Duration::ZERO } else { idle + POLL };
+            }
+        };
+        let work = send_stages(consensus.as_ref(), overview.as_ref(), &watched, started, &sender);
+        tokio::select! {
+            () = sender.closed() => {}
+            () = work => {}
+            () = overdue => {
+                let waited = started.elapsed().as_secs();
+                let text = format!("request {} has not finished after {waited} s", watched.request);
+                // Sending fails only if the client has disconnected.
+                let _ = sender.send(Err(errors::unknown_outcome(text))).await;
+            },
+        }
+    });
+    ReceiverStream::new(receiver)
+}
+
+async fn send_stages(
+    consensus: &dyn Consensus,
+    overview: &dyn Overview,
+    watched: &WatchedRequest,
+    started: Instant,
+    sender: &mpsc::Sender<Result<wire::Progress, Status>>,
+) {
+    let mut states = consensus.watch();
+    let mut last = None;
+    loop {
+        let state = Arc::clone(&states.borrow_and_update());
+        let stage = stage(&state, watched);
+        if stage.is_some() && stage != last {
+            last.clone_from(&stage);
+        } else if states.changed().await.is_err() {
+            let _ = sender
+                .send(Err(errors::unknown_outcome(
+                    "the agent handling the request is stopping",
+                )))
+                .await;
+            return;
+        } else {
+            continue;
+        }
+        let Some(stage) = stage else { continue };
+        let outcome = stage.success.map(|succeeded| wire::Outcome {
+            succeeded,
+            from: watched.from.map(|node| state.name_of(node)).unwrap_or_default(),
+            to: state.name_of(watched.to),
+            epoch: state.epoch.0,
+            timeline: state.timeline.0,
+        });
+        let ended = outcome.is_some();
+        let elapsed_ms = milliseconds(started.elapsed());
+        if stage.success == Some(true) {
+            if let (Kind::Switchover, Some(from)) = (watched.kind, watched.from) {
+                visibility::wait_until_rejoined(consensus, overview, from).await;
+            }
+            visibility::wait_until_visible(consensus, overview).await;
+        }
+        let progress = wire::Progress {
+            phase: stage.phase.to_owned(),
+            message: stage.message,
+            elapsed_ms,
+            outcome,
+            ..Default::default()
+        };
+        if sender.send(Ok(progress)).await.is_err() || ended {
+            return;
+        }
+    }
+}
+
+/// Returns the request's stage in `state`, or `None` if the request has not been applied yet.
+pub(super) fn stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stage> {
+    match watched.kind {
+        Kind::Switchover => switchover_stage(state, watched),
+        Kind::Failover => failover_stage(state, watched),
+    }
+}
+
+fn switchover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stage> {
+    if let Some(running) = state
+        .switchover
+        .as_ref()
+        .filter(|running| running.request == watched.request)
+    {
+        let (from, to) = (state.name_of(running.from), state.name_of(running.to));
+        return Some(match running.phase {
+            SwitchoverPhase::Preparing => in_progress(
+                "preparing",
+                format!("checking {to} and waiting for it to catch up with {from}"),
+            ),
+            SwitchoverPhase::Stopping => {
+                in_progress("stopping", format!("stopping writes and shutting down {from}"))
+            }
+        });
+    }
+    let last = state
+        .last_switchover
+        .as_ref()
+        .filter(|last| last.request == watched.request)?;
+    if last.succeeded {
+        Some(stage_after_grant(state, watched, &last.message))
+    } else {
+        Some(finished(false, last.message.clone()))
+    }
+}
+
+fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stage> {
+    let to = state.name_of(watched.to);
+    if state
+        .failover_order
+        .as_ref()
+        .is_some_and(|order| order.request == watched.request)
+    {
+        return Some(in_progress(
+            "ordered",
+            format!("{to} will be promoted as soon as the old primary is fenced"),
+        ));
+    }
+    if !state
+        .requests
+        .iter()
+        .any(|(request, _)| *request == watched.request)
+    {
+        return None;
+    }
+    let granted = state.history.back().filter(|record| {
+        record.holder == watched.to && (record.epoch > watched.epoch || record.cause == Cause::ManualFailover)
+    });
+    if let Some(record) = granted {
+        return Some(stage_after_grant(state, watched, &record.why));
+    }
+    if state.epoch > watched.epoch {
+        let holder = state.holder.map(|node| state.name_of(node)).unwrap_or_default();
+        return Some(finished(
+            false,
+            format!("{holder} holds epoch {} instead of {to}", state.epoch),
+        ));
+    }
+    let dropped = state
+        .events
+        .iter()
+        .rev()
+        .find(|event| event.kind == "failover-order-dropped");
+    Some(finished(
+        false,
+        dropped.map_or_else(
+            || "the failover request was canceled".to_owned(),
+            |event| event.text.clone(),
+        ),
+    ))
+}
+
+/// Returns the stage after the grant. The request is finished once the new primary accepts writes.
+fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest, why: &str) -> Stage {
+    let to = state.name_of(watched.to);
+    let opened = state
+        .promotion
+        .is_some_and(|promotion| promotion.epoch == state.epoch);
+    if state.holder != Some(watched.to) {
+        let holder = state.holder.map(|node| state.name_of(node)).unwrap_or_default();
+        return finished(
+            false,
+            format!("{to} was granted an epoch, but {holder} has since replaced it: {why}"),
+        );
+    }
+    if opened {
+        finished(
+            true,
+            format!(
+                "{to} is the primary in epoch {} on timeline {}",
+                state.epoch, state.timeline
+            ),
+        )
+    } else {
+        in_progress("granted", format!("promoting {to} in epoch {}", state.epoch))
+    }
+}

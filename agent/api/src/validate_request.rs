@@ -1,0 +1,253 @@
+//! Validates requests before any change is made, so that errors are immediate and include a hint.
+
+use super::errors;
+use agent_core::cluster::{
+    Applied, ClusterState, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, TARGET_MAX_AGE, TargetError,
+    choose_target, check_switchover_target, check_logical_slots,
+};
+use agent_core::ids::{NodeId, RequestId};
+use agent_core::units::{Size, HumanDuration};
+use agent_ports::host_port::HostPort;
+use agent_ports::suggest::closest_match;
+use agent_ports::{Consensus, Overview};
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// Longer than the interval at which a standby checks its copies of logical slots.
+const TARGET_GRACE: Duration = Duration::from_secs(6);
+const TARGET_POLL: Duration = Duration::from_millis(50);
+
+/// Looks up the member called `name`.
+pub(super) fn member(state: &ClusterState, name: &str) -> Result<NodeId, Status> {
+    if let Some((node, _)) = state.member_named(name) {
+        return Ok(node);
+    }
+    let suggestion = closest_match(name, state.members.values().map(|member| member.name.as_str()));
+    let hint = suggestion
+        .map(|suggestion| format!("Did you mean \"{suggestion}\"? "))
+        .unwrap_or_default();
+    let message = format!("node {name:?} is not a member of cluster \"{}\"", state.name);
+    Err(errors::conflict(
+        "not-a-member",
+        message,
+        &format!("{hint}List the nodes with \"pgctl list\"."),
+    ))
+}
+
+/// Returns the named switchover target, or the best one if `to` is empty.
+///
+/// Agents restart standbys automatically, for example to copy a logical replication slot. A caller cannot foresee that,
+/// so a target that is not ready gets [`TARGET_GRACE`], unless the primary changes meanwhile.
+pub(super) async fn switchover_target(
+    consensus: &dyn Consensus,
+    overview: &dyn Overview,
+    to: &str,
+    lose_slots: bool,
+) -> Result<NodeId, Status> {
+    let mut state = consensus.state();
+    if state.holder.is_none() {
+        return Err(errors::conflict(
+            "no-primary",
+            "cannot switch over: the cluster has no primary",
+            "Run \"pgctl explain\" to see why.",
+        ));
+    }
+    let named = (!to.is_empty()).then(|| member(&state, to)).transpose()?;
+    let (epoch, started) = (state.epoch, Instant::now());
+    loop {
+        let rejection = match ready_target(overview, &state, named, lose_slots) {
+            Ok(node) => return Ok(node),
+            Err(rejection) => rejection,
+        };
+        if rejection.may_be_transient() && started.elapsed() < TARGET_GRACE {
+            tokio::time::sleep(TARGET_POLL).await;
+            state = consensus.state();
+            if state.epoch == epoch {
+                continue;
+            }
+        }
+        return Err(errors::from_ineligible_target(&rejection));
+    }
+}
+
+fn ready_target(
+    overview: &dyn Overview,
+    state: &ClusterState,
+    named: Option<NodeId>,
+    lose_slots: bool,
+) -> Result<NodeId, TargetError> {
+    let view = overview.view();
+    let age = |node| overview.report_age(node);
+    let node = match named {
+        Some(node) => check_switchover_target(state, &view, age, node).map(|_| node)?,
+        None => choose_target(state, &view, age)?,
+    };
+    if !lose_slots {
+        check_logical_slots(state, &view, node)?;
+    }
+    Ok(node)
+}
+
+/// Returns the recorded result of a repeated request, or `None` if the request is new.
+///
+/// # Errors
+///
+/// Returns the original error if the request was rejected.
+pub(super) fn previous_result(state: &ClusterState, request: &RequestId) -> Result<Option<Applied>, Status> {
+    match state.requests.iter().find(|(seen, _)| seen == request) {
+        None => Ok(None),
+        Some((_, Ok(applied))) => Ok(Some(applied.clone())),
+        Some((_, Err(rejected))) => Err(errors::from_propose_error(rejected.clone().into())),
+    }
+}
+
+/// Validates the name and address of a new member. Returns the normalized address.
+pub(super) fn validate_new_member(state: &ClusterState, name: &str, peer: &str) -> Result<String, Status> {
+    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-');
+    if !(1..=40).contains(&name.len()) || !name.chars().all(allowed) {
+        let message = format!(
+            "invalid node name {name:?}: must be 1 to 40 lowercase letters, digits, underscores or hyphens"
+        );
+        return Err(errors::invalid(
+            "bad-name",
+            message,
+            "Use the value of \"node.name\" in the node's node.toml.",
+        ));
+    }
+    let Some(peer) = HostPort::parse(peer) else {
+        let message = format!("invalid agent address {peer:?}");
+        return Err(errors::invalid(
+            "bad-peer",
+            message,
+            "Specify the agent's gRPC address as host:port, such as 10.0.0.4:7432.",
+        ));
+    };
+    let peer = peer.to_string();
+    match state
+        .members
+        .values()
+        .find(|member| member.peer == peer && member.name != name)
+    {
+        Some(other) => {
+            let message = format!("node \"{}\" already uses address {peer}", other.name);
+            Err(errors::conflict(
+                "peer-taken",
+                message,
+                "Specify the address of the new node.",
+            ))
+        }
+        None => Ok(peer),
+    }
+}
+
+/// Whether a member can be removed. The Raft leader checks the voters.
+pub(super) fn check_removable(
+    state: &ClusterState,
+    name: &str,
+    overview: &dyn Overview,
+) -> Result<NodeId, Status> {
+    let node = member(state, name)?;
+    let responds = is_reporting(overview, node);
+    if state.holder == Some(node) {
+        let message = format!("cannot remove node \"{name}\": it is the primary");
+        return Err(errors::conflict(
+            "holder-stays",
+            message,
+            "Run \"pgctl switchover\" first.",
+        ));
+    }
+    if responds && state.strict_mode_needs(node) {
+        return Err(errors::conflict(
+            "standby-needed",
+            format!(
+                "cannot remove node \"{name}\": in strict mode, commits would block for lack of standbys"
+            ),
+            "Add another standby first, or change \"sync_mode\" or \"sync_standbys\" with \"pgctl config set\".",
+        ));
+    }
+    if responds && state.voters.votes(node) && state.holder.is_some() && !lease_is_held(state, overview) {
+        return Err(errors::conflict(
+            "no-primary",
+            format!("cannot remove node \"{name}\": its vote is needed until a primary holds the lease"),
+            "Run \"pgctl explain\", and retry when the cluster has a primary.",
+        ));
+    }
+    // A permanently lost node may be removed while commits wait for it. A responding node must leave the synchronous
+    // set first.
+    let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (responds || !rule.has_data_ids());
+    if state.sync.iter().any(must_leave) {
+        let message = format!("cannot remove node \"{name}\": it is in the synchronous set");
+        let next = format!("Run \"pgctl member maintenance {name} on\" first.");
+        return Err(errors::conflict("in-synchronous-set", message, &next));
+    }
+    Ok(node)
+}
+
+fn is_reporting(overview: &dyn Overview, node: NodeId) -> bool {
+    overview.report_age(node).is_some_and(|age| age <= TARGET_MAX_AGE)
+}
+
+/// Whether the primary has recently reported a valid lease. Only then can a change of voters complete.
+pub(super) fn lease_is_held(state: &ClusterState, overview: &dyn Overview) -> bool {
+    let holder = state.holder.filter(|holder| is_reporting(overview, *holder));
+    let held = holder.and_then(|holder| overview.view().reports.get(&holder)?.1.holder);
+    held.is_some_and(|held| held.epoch == state.epoch && !held.left.is_zero())
+}
+
+/// Rejects a manual failover if the target is ineligible, or if it risks data loss that was not accepted.
+pub(super) fn check_failover_allowed(
+    state: &ClusterState,
+    risk: &FailoverRisk,
+    accept_data_loss: bool,
+) -> Result<(), Status> {
+    let to = state.name_of(risk.target);
+    let is_blocked_standby = risk.target_ready && !risk.acknowledged_is_safe;
+    if state.holder == Some(risk.target) && !(is_blocked_standby && accept_data_loss) {
+        let message = format!("node \"{to}\" is already the lease holder");
+        return Err(errors::conflict(
+            "already-primary",
+            message,
+            "If the node does not accept writes, run \"pgctl explain\".",
+        ));
+    }
+    if state
+        .members
+        .get(&risk.target)
+        .is_some_and(|member| member.kind == MemberKind::Witness)
+    {
+        let message = format!("node \"{to}\" is a witness and has no data");
+        return Err(errors::conflict("witness", message, "Choose a data node."));
+    }
+    if !risk.target_ready {
+        let message = format!("node \"{to}\" does not respond, or its server is not a running standby");
+        return Err(errors::conflict(
+            "target-is-gone",
+            message,
+            "Start the node, or choose another one from \"pgctl list\".",
+        ));
+    }
+    if risk.acknowledged_is_safe || accept_data_loss {
+        return Ok(());
+    }
+    let bytes = risk
+        .bytes
+        .map_or_else(|| "an unknown amount".to_owned(), |bytes| Size(bytes).to_string());
+    let span = risk
+        .loss_window
+        .map_or_else(|| "an unknown period".to_owned(), |span| HumanDuration(span).to_string());
+    Err(errors::conflict(
+        "data-loss-not-accepted",
+        format!("node \"{to}\" may lack acknowledged commits: {bytes} of WAL, written over {span}"),
+        "Start the nodes that \"pgctl explain\" lists, or retry with --accept-data-loss.",
+    ))
+}
+
+/// The feature level from which every agent applies `CancelSwitchover`.
+const CANCEL_LEVEL: u64 = 3;
+
+/// Whether a cancellation applies to a switchover in preparation rather than to a scheduled one.
+pub(super) fn cancels_preparation(state: &ClusterState) -> bool {
+    let phase = state.switchover.as_ref().map(|running| running.phase);
+    phase == Some(SwitchoverPhase::Preparing) && state.level >= CANCEL_LEVEL
+}

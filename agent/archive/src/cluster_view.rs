@@ -1,0 +1,129 @@
+//! Extracts the parts of the replicated state that the archive needs.
+
+use agent_core::cluster::ClusterState;
+use agent_core::ids::{Epoch, NodeId};
+use agent_core::pg::{Lsn, SystemId, TimelineId};
+
+const PACKED_BACKUP_LEVEL: u64 = 3;
+
+/// The archive's view of the replicated state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ArchiveView {
+    pub epoch: u64,
+    /// The cluster's ID. Empty until the agent has loaded it.
+    pub cluster_id: String,
+    /// The system identifier of the cluster's database, once it has one.
+    pub system_id: Option<SystemId>,
+    /// The newest reserved timeline.
+    pub timeline: TimelineId,
+    /// Whether this node is the lease holder of the newest epoch.
+    pub is_holder: bool,
+    /// Whether this node should follow a primary. A node that has pledged to a later epoch or is being promoted does
+    /// not, because its WAL must not change.
+    pub follows: bool,
+    /// The `host:port` of the lease holder's agent.
+    pub holder: Option<String>,
+    /// The `host:port` of the other data nodes' agents. The lease holder comes last, because it is the busiest.
+    pub peers: Vec<String>,
+    /// The newest epoch whose primary has written, and the LSN of the commit that records it.
+    pub promotion: Option<(u64, Lsn)>,
+    /// The operator's query for checking a restored server, and its database.
+    pub drill_sql: String,
+    pub drill_database: String,
+    /// The value of `wal_queue_max_bytes`: how much WAL may wait before the oldest is discarded. 0 means no limit.
+    pub queue_max_bytes: u64,
+    /// The IDs of the running scheduled jobs, which include backups.
+    pub running_jobs: Vec<String>,
+    /// Whether every agent can read packed backups, which are not tar archives.
+    pub packs_backups: bool,
+    /// Changes when a backup completes.
+    pub last_backup_event: u64,
+    /// The reserved timelines, oldest first, each with the LSN of its grant. A timeline begins at or after that LSN.
+    pub grants: Vec<(TimelineId, Lsn)>,
+}
+
+impl ArchiveView {
+    /// Builds the view of node `me`, which has pledged to `pledge`.
+    #[must_use]
+    pub fn from_state(state: &ClusterState, me: NodeId, pledge: Epoch) -> ArchiveView {
+        let holder = state.holder.and_then(|holder| state.members.get(&holder));
+        let grants = state.history.iter().map(|record| {
+            let granted_lsn = record.position.map_or(Lsn(0), |position| position.lsn);
+            (record.timeline, granted_lsn)
+        });
+        let standbys = state
+            .data_members()
+            .filter(|(id, _)| *id != me && state.holder != Some(*id))
+            .map(|(_, member)| member);
+        let is_holder = state.holder == Some(me);
+        let peers = standbys.chain(holder.filter(|_| !is_holder));
+        ArchiveView {
+            epoch: state.epoch.0,
+            packs_backups: state.level >= PACKED_BACKUP_LEVEL,
+            last_backup_event: state
+                .events
+                .iter()
+                .rfind(|event| event.kind == "backup-complete")
+                .map_or(0, |event| event.number),
+            cluster_id: state.cluster_id.clone(),
+            system_id: state.system_id,
+            timeline: state.timeline,
+            is_holder,
+            follows: holder.is_some() && !is_holder && pledge <= state.epoch && !state.fenced.contains_key(&me),
+            holder: holder.map(|member| member.peer.clone()),
+            peers: peers.map(|member| member.peer.clone()).collect(),
+            promotion: state
+                .promotion
+                .map(|promotion| (promotion.epoch.0, promotion.lsn)),
+            drill_sql: state.settings.drill_sql.clone(),
+            drill_database: state.settings.drill_database.clone(),
+            queue_max_bytes: state.settings.wal_queue_max_bytes,
+            running_jobs: state
+                .duties
+                .running
+                .values()
+                .map(|job| job.id.clone())
+                .collect(),
+            grants: grants.collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::cluster::{Member, MemberKind};
+
+    #[test]
+    fn only_a_standby_that_has_not_pledged_follows() {
+        let member = |name: &str, kind| Member {
+            name: name.to_owned(),
+            kind,
+            peer: format!("{name}:1"),
+            http: String::new(),
+            postgres: String::new(),
+            tags: Default::default(),
+            nofailover: false,
+        };
+        let mut state = ClusterState {
+            epoch: Epoch(5),
+            holder: Some(NodeId(1)),
+            members: [
+                (NodeId(1), member("n1", MemberKind::Data)),
+                (NodeId(2), member("n2", MemberKind::Data)),
+                (NodeId(3), member("n3", MemberKind::Data)),
+                (NodeId(4), member("w", MemberKind::Witness)),
+            ]
+            .into(),
+            ..ClusterState::default()
+        };
+        let follows = |state: &ClusterState, me, pledge| ArchiveView::from_state(state, NodeId(me), Epoch(pledge)).follows;
+        assert!(follows(&state, 2, 5), "a standby");
+        assert!(!follows(&state, 2, 6), "it has pledged");
+        assert!(!follows(&state, 1, 5), "the holder, promoted or not yet");
+        let peers = ArchiveView::from_state(&state, NodeId(2), Epoch(5)).peers;
+        assert_eq!(peers, ["n3:1", "n1:1"], "standbys first, and no witness");
+        state.holder = None;
+        assert!(!follows(&state, 2, 5), "there is no primary");
+    }
+}

@@ -1,0 +1,63 @@
+//! Whether the cluster's servers accept client connections.
+
+use super::apply::{Outcome, conflict};
+use super::{Applied, ClusterState};
+use crate::time::WallTime;
+use serde::{Deserialize, Serialize};
+
+/// Whether the cluster accepts clients. Another cluster may control this with messages that can be delayed, so each
+/// change has a sequence number, and older ones are rejected.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientAdmission {
+    /// The sequence number of the latest change.
+    pub turn: u64,
+    /// The reason why all clients are rejected; `None` if they are accepted, subject to `pg_hba.conf`.
+    pub refused: Option<String>,
+}
+
+impl ClientAdmission {
+    /// Returns whether admission was never changed. That value is not serialized.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == ClientAdmission::default()
+    }
+}
+
+impl ClusterState {
+    pub(super) fn admit_clients(&mut self, requested: &ClientAdmission, at: WallTime) -> Outcome {
+        if self.upgrade.is_some() {
+            return Err(conflict(
+                "upgrade-decides",
+                "cannot change client access while a major upgrade controls it; see \"pgctl upgrade status\"",
+            ));
+        }
+        let same_state = requested.refused.is_some() == self.clients.refused.is_some();
+        if requested.turn == self.clients.turn && same_state {
+            return Ok(Applied::Unchanged);
+        }
+        if requested.turn <= self.clients.turn {
+            return Err(conflict(
+                "older-word-on-clients",
+                format!(
+                    "client access change {} is out of date: change {} was already applied",
+                    requested.turn, self.clients.turn
+                ),
+            ));
+        }
+        self.set_clients(requested.clone(), at);
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn set_clients(&mut self, requested: ClientAdmission, at: WallTime) {
+        match (&self.clients.refused, &requested.refused) {
+            (None, Some(why)) => self.record_event(at, "clients-refused", why.clone()),
+            (Some(_), None) => self.record_event(
+                at,
+                "clients-admitted",
+                "client connections are accepted again, subject to pg_hba.conf".to_owned(),
+            ),
+            (Some(_), Some(_)) | (None, None) => {}
+        }
+        self.clients = requested;
+    }
+}

@@ -1,0 +1,367 @@
+//! Estimates the data loss of a manual failover.
+
+use super::{ClusterState, Pledged, SyncMode};
+use crate::ids::NodeId;
+use crate::pg::Position;
+use crate::view::{ClusterView, Server};
+use std::time::Duration;
+
+/// An older report does not show that its node could pledge now.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(3);
+
+/// An estimate of the data that promoting a given node would lose.
+///
+/// The figures only inform the operator. The promotion gate makes the actual decision, from pledges instead of reports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailoverRisk {
+    /// The node that would be promoted.
+    pub target: NodeId,
+    /// The target's last reported end of durable WAL; `None` if it sent no report or its server does not respond.
+    pub target_position: Option<Position>,
+    /// How long ago the target last reported.
+    pub target_age: Option<Duration>,
+    /// The primary's highest known end of WAL, from its own last report or from a standby's.
+    pub primary_position: Option<Position>,
+    /// How long ago the primary last reported.
+    pub primary_age: Option<Duration>,
+    /// The bytes of known WAL that the target lacks; `None` if unknown.
+    pub bytes: Option<u64>,
+    /// The longest period before now whose commits may be missing on the target; `None` if unknown.
+    pub loss_window: Option<Duration>,
+    /// Whether no acknowledged commit would be lost: the responding nodes must contain them all, and none is ahead of
+    /// the target.
+    pub acknowledged_is_safe: bool,
+    /// Whether the target is a responding standby that could be promoted.
+    pub target_ready: bool,
+}
+
+/// Estimates what a failover to `target` would lose. `age` returns the age of a node's report.
+#[must_use]
+pub fn failover_risk(
+    state: &ClusterState,
+    view: &ClusterView,
+    age: impl Fn(NodeId) -> Option<Duration>,
+    target: NodeId,
+) -> FailoverRisk {
+    let report = |node: NodeId| view.reports.get(&node).map(|(_, report)| report);
+    let position = |node: NodeId| report(node)?.pg.as_ref()?.position();
+    let fresh = |node: NodeId| age(node).is_some_and(|age| age <= MAX_REPORT_AGE);
+    let target_position = position(target);
+    let primary_age = state.holder.and_then(&age);
+    // A standby may have received WAL beyond the primary's last report.
+    let primary_position = state.data_members().filter_map(|(node, _)| position(node)).max();
+    let bytes = target_position
+        .zip(primary_position)
+        .and_then(|(position_of_target, end)| state.missing_bytes(position_of_target, end));
+    let data = |node: NodeId| report(node)?.pg.as_ref()?.data;
+    let responding: Pledged = state
+        .data_members()
+        .map(|(node, _)| node)
+        .filter(|node| fresh(*node) && position(*node).is_some())
+        .map(|node| (node, data(node)))
+        .collect();
+    let most_advanced = responding.keys().filter_map(|node| position(*node)).max();
+    let acknowledged_is_safe = responding.contains_key(&target)
+        && target_position >= most_advanced
+        && state.settings.sync_mode != SyncMode::Async
+        && !state.sync.is_empty()
+        && state.sync.iter().all(|rule| {
+            let mut intact = responding.clone();
+            intact.retain(|node, _| {
+                position(*node).is_some_and(|at| !state.is_behind_its_grant(*node, at, rule.epoch))
+            });
+            rule.quorum().covered_by(&intact)
+                || most_advanced.is_some_and(|at| state.level > 0 && state.has_all_commits_of(rule.epoch, at))
+        });
+    let replay_age = report(target).and_then(|report| match &report.pg.as_ref()?.server {
+        Server::Standby(standby) => standby.replay_age_ms.map(Duration::from_millis),
+        _ => None,
+    });
+    let loss_window = match bytes {
+        // The target has all known WAL, so only commits since the primary's last report can be missing.
+        Some(0) => primary_age,
+        _ => replay_age
+            .zip(age(target))
+            .map(|(replayed, reported)| replayed + reported)
+            .max(primary_age),
+    };
+    let target_ready = fresh(target)
+        && report(target)
+            .and_then(|report| report.pg.as_ref())
+            .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
+    FailoverRisk {
+        target,
+        target_position,
+        target_age: age(target),
+        primary_position,
+        primary_age,
+        bytes,
+        loss_window: if acknowledged_is_safe {
+            Some(Duration::ZERO)
+        } else {
+            loss_window
+        },
+        acknowledged_is_safe,
+        target_ready,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::switchover_target::{choose_target, check_switchover_target};
+    use super::*;
+    use crate::cluster::{Member, MemberKind, SyncRule};
+    use crate::ids::Epoch;
+    use crate::pg::{Lsn, TimelineHistory, TimelineId};
+    use crate::time::MonoTime;
+    use crate::view::{NodeReport, PgObservation, PrimaryView, Receiver, StandbyView, VoterReport};
+    use std::collections::BTreeMap;
+
+    const N1: NodeId = NodeId(1);
+    const N2: NodeId = NodeId(2);
+    const N3: NodeId = NodeId(3);
+    const W4: NodeId = NodeId(4);
+
+    fn at(timeline: u32, lsn: u64) -> Position {
+        Position {
+            timeline: TimelineId(timeline),
+            lsn: Lsn(lsn),
+        }
+    }
+
+    fn state(k: u32, members: &[NodeId]) -> ClusterState {
+        let member = |node: NodeId| Member {
+            name: format!("n{node}"),
+            kind: if node == W4 {
+                MemberKind::Witness
+            } else {
+                MemberKind::Data
+            },
+            peer: String::new(),
+            http: String::new(),
+            postgres: String::new(),
+            tags: BTreeMap::new(),
+            nofailover: false,
+        };
+        ClusterState {
+            members: [N1, N2, N3, W4]
+                .into_iter()
+                .map(|node| (node, member(node)))
+                .collect(),
+            epoch: Epoch(5),
+            holder: Some(N1),
+            sync: vec![SyncRule {
+                epoch: Epoch(5),
+                primary: N1,
+                k,
+                members: members.iter().copied().collect(),
+                data: BTreeMap::new(),
+            }],
+            ..ClusterState::default()
+        }
+    }
+
+    fn report(node: NodeId, server: Server) -> NodeReport {
+        NodeReport {
+            node,
+            incarnation: 1,
+            pg: Some(PgObservation {
+                server,
+                control: None,
+                version_num: 150_000,
+                postmaster_pid: None,
+                trouble: None,
+                pending_restart: Vec::new(),
+                without_effect: Vec::new(),
+                vitals: Default::default(),
+                data: None,
+                strayed: None,
+                external_standby: false,
+                slot_names: None,
+                overridden_settings: Vec::new(),
+                unrecovered: false,
+                not_streaming: None,
+                missing_slots: Default::default(),
+                lowered: Vec::new(),
+                outside_slots: None,
+                certified: None,
+                wal_scan: None,
+            }),
+            voter: VoterReport::default(),
+            holder: None,
+            pledge: Epoch(5),
+            applied: 0,
+            prepared_for: None,
+            preparation: None,
+            restarted: None,
+            explain: Vec::new(),
+            agent_version: String::new(),
+            watchdog: None,
+            fencing: None,
+            archive: None,
+            level: 0,
+            open_port: None,
+            silences_ms: Vec::new(),
+            progress: None,
+            work: Vec::new(),
+        }
+    }
+
+    fn standby(position: Position) -> Server {
+        Server::Standby(StandbyView {
+            position,
+            replay: position.lsn,
+            replay_age_ms: Some(4_000),
+            upstream: None,
+            receiver: Some(Receiver {
+                streaming: true,
+                latest_end: position.lsn,
+            }),
+            replay_paused: false,
+        })
+    }
+
+    fn primary(position: Position) -> Server {
+        Server::Primary(PrimaryView {
+            position,
+            history: TimelineHistory {
+                timeline: position.timeline,
+                switches: Vec::new(),
+            },
+            synchronous_standby_names: String::new(),
+            standbys: Vec::new(),
+            read_only: false,
+        })
+    }
+
+    /// Node reports, each with its age in seconds.
+    struct Reports(Vec<(u64, NodeId, Server)>);
+
+    impl Reports {
+        fn view(&self) -> ClusterView {
+            let reports = self
+                .0
+                .iter()
+                .map(|(_, node, server)| (*node, (MonoTime(0), report(*node, server.clone()).into())));
+            ClusterView {
+                reports: reports.collect(),
+            }
+        }
+        fn age(&self, node: NodeId) -> Option<Duration> {
+            self.0
+                .iter()
+                .find(|(_, reports, _)| *reports == node)
+                .map(|(age, _, _)| Duration::from_secs(*age))
+        }
+        fn risk(&self, state: &ClusterState, target: NodeId) -> FailoverRisk {
+            failover_risk(state, &self.view(), |node| self.age(node), target)
+        }
+    }
+
+    #[test]
+    fn lagging_target_risks_wal_known_to_others() {
+        let reports = Reports(vec![
+            (60, N1, primary(at(3, 0x5000))),
+            (1, N2, standby(at(3, 0x4000))),
+            (60, N3, standby(at(3, 0x6000))),
+        ]);
+        let risk = reports.risk(&state(1, &[N2, N3]), N2);
+        assert_eq!(risk.bytes, Some(0x2000));
+        assert_eq!(risk.loss_window, Some(Duration::from_secs(60)));
+        assert!(!risk.acknowledged_is_safe && risk.target_ready);
+    }
+
+    #[test]
+    fn most_advanced_target_with_covered_quorum_is_safe()
+     {
+        let reports = Reports(vec![
+            (60, N1, primary(at(3, 0x5000))),
+            (1, N2, standby(at(3, 0x4000))),
+            (1, N3, standby(at(3, 0x4800))),
+        ]);
+        let state = state(1, &[N2, N3]);
+        assert!(reports.risk(&state, N3).acknowledged_is_safe);
+        assert_eq!(reports.risk(&state, N3).loss_window, Some(Duration::ZERO));
+        assert!(!reports.risk(&state, N2).acknowledged_is_safe, "n3 is ahead of it");
+    }
+
+    #[test]
+    fn degraded_or_async_cluster_is_never_safe() {
+        let reports = Reports(vec![
+            (60, N1, primary(at(3, 0x5000))),
+            (1, N2, standby(at(3, 0x5000))),
+        ]);
+        assert!(!reports.risk(&state(0, &[]), N2).acknowledged_is_safe);
+        let mut asynchronous = state(1, &[N2]);
+        assert!(reports.risk(&asynchronous, N2).acknowledged_is_safe);
+        asynchronous.settings.sync_mode = SyncMode::Async;
+        let risk = reports.risk(&asynchronous, N2);
+        assert_eq!(
+            (risk.acknowledged_is_safe, risk.bytes, risk.loss_window),
+            (false, Some(0), Some(Duration::from_secs(60)))
+        );
+    }
+
+    #[test]
+    fn unknown_loss_is_not_reported_as_zero() {
+        let reports = Reports(vec![(1, N2, Server::Down)]);
+        let risk = reports.risk(&state(1, &[N2, N3]), N2);
+        assert_eq!((risk.bytes, risk.loss_window, risk.target_ready), (None, None, false));
+        assert!(!risk.acknowledged_is_safe);
+    }
+
+    #[test]
+    fn higher_lsn_on_older_timeline_is_not_ahead() {
+        let reports = Reports(vec![
+            (60, N1, primary(at(2, 0x9000))),
+            (1, N2, standby(at(3, 0x4000))),
+        ]);
+        assert_eq!(reports.risk(&state(1, &[N2]), N2).bytes, Some(0));
+    }
+
+    #[test]
+    fn switchover_picks_most_advanced_eligible_sync_standby() {
+        let reports = Reports(vec![
+            (0, N1, primary(at(3, 0x5000))),
+            (1, N2, standby(at(3, 0x4000))),
+            (1, N3, standby(at(3, 0x5000))),
+        ]);
+        let choose = |state: &ClusterState| choose_target(state, &reports.view(), |node| reports.age(node));
+        assert_eq!(choose(&state(1, &[N2, N3])), Ok(N3));
+        assert_eq!(choose(&state(1, &[N2])), Ok(N2), "n3 is not in the set");
+        let mut restricted = state(1, &[N2, N3]);
+        restricted.maintenance.insert(N3);
+        assert_eq!(choose(&restricted), Ok(N2));
+        restricted.members.get_mut(&N2).expect("a member").nofailover = true;
+        let rejection = choose(&restricted).expect_err("no standby is eligible");
+        assert!(
+            rejection.detail.contains("\"n2\" is marked nofailover")
+                && rejection.detail.contains("\"n3\" is in maintenance")
+        );
+    }
+
+    #[test]
+    fn each_ineligible_target_has_its_own_error() {
+        let disconnected = Server::Standby(match standby(at(3, 1)) {
+            Server::Standby(view) => StandbyView {
+                receiver: None,
+                ..view
+            },
+            other => panic!("{other:?}"),
+        });
+        for (reports, target, id) in [
+            (vec![], NodeId(9), "not-a-member"),
+            (vec![], W4, "witness"),
+            (vec![], N1, "already-primary"),
+            (vec![], N2, "target-is-gone"),
+            (vec![(6, N2, standby(at(3, 1)))], N2, "target-is-gone"),
+            (vec![(1, N2, Server::Starting)], N2, "target-is-no-standby"),
+            (vec![(1, N2, disconnected)], N2, "target-does-not-stream"),
+        ] {
+            let reports = Reports(reports);
+            let fit = check_switchover_target(&state(1, &[N2]), &reports.view(), |node| reports.age(node), target)
+                .map(|_| ());
+            assert_eq!(fit.map_err(|rejection| rejection.id), Err(id));
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Compatibility between agent versions: the feature level, and grants that carry the result of their promotion gate.
+
+use super::apply::{Outcome, conflict};
+use super::{AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureCommand, Rejected, promotion_gate};
+use crate::pg::TimelineId;
+use crate::reason::Reason;
+use crate::time::WallTime;
+use serde::{Deserialize, Serialize};
+
+/// What this version understands. Commands, fields and settings of a level are used once the replicated state has reached
+/// it, which it does when every member's agent has said that it understands them ([`Command::RaiseLevel`]).
+///
+/// * 0: commit 0b0d566.
+/// * 1: rules and pledges name data directories; a grant carries what its gate found.
+/// * 2: clients can be refused; major upgrades; switchovers at a time to come; tags, `sync_site`, PostgreSQL's own settings; pauses that end.
+/// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; procedure records and conflicts;
+///   options, inheritance and port forwarding in upgrades.
+/// * 4: a manual failover to the lease holder itself.
+pub const FEATURE_LEVEL: u64 = 4;
+
+/// The result of the coordinator's promotion gate, and the revision of the state that it was based on.
+///
+/// Only the coordinator evaluates the gate. The log entry carries this decision, and is accepted only if no input of
+/// the gate has changed since. Agents of different versions therefore reach the same state even if their gates differ.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GateDecision {
+    /// The state's [`revision`](ClusterState::revision).
+    pub revision: u64,
+    /// The timeline number reserved for the epoch.
+    pub timeline: TimelineId,
+    /// The checks that passed, as text.
+    pub proof: Vec<String>,
+    /// The steps before the grant, with their durations in milliseconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<(String, u64)>,
+}
+
+impl EpochChange {
+    /// Prepares the grant for proposal by attaching the results of the checks, which were evaluated in `state`.
+    #[must_use]
+    pub fn with_gate_decision(mut self, state: &ClusterState, checks: &[Reason]) -> EpochChange {
+        if state.level == 0 {
+            return self.without_new_fields();
+        }
+        // If no timeline number is left, `decided` stays empty and `apply` reports that error.
+        self.decided = state.timeline_for(&self).ok().map(|timeline| GateDecision {
+            revision: state.revision,
+            timeline,
+            proof: describe_checks(checks),
+            steps: Vec::new(),
+        });
+        self
+    }
+
+    /// Clears the fields that level 0 agents do not know. They would drop them when replicating the entry, which must
+    /// be identical on every node.
+    fn without_new_fields(mut self) -> EpochChange {
+        for release in self.released.values_mut() {
+            release.data = None;
+            release.newest_timeline = None;
+        }
+        if let Some(receipt) = &mut self.receipt {
+            receipt.data = None;
+        }
+        self
+    }
+}
+
+fn describe_checks(checks: &[Reason]) -> Vec<String> {
+    checks
+        .iter()
+        .map(|gate| format!("{}: {}", gate.id, gate.found))
+        .collect()
+}
+
+impl ClusterState {
+    /// Returns the gate's decision for a grant, or the reason why the grant is rejected.
+    pub(super) fn gate_decision_for(&self, change: &EpochChange) -> Result<GateDecision, Rejected> {
+        if self.level == 0 {
+            let checks = promotion_gate::check(self, change);
+            if !promotion_gate::all_passed(&checks) {
+                return Err(Rejected::Gate { gates: checks });
+            }
+            return Ok(GateDecision {
+                revision: self.revision,
+                timeline: self.timeline_for(change)?,
+                proof: describe_checks(&checks),
+                steps: Vec::new(),
+            });
+        }
+        match &change.decided {
+            Some(decided) if decided.revision == self.revision && change.from == self.epoch => {
+                Ok(decided.clone())
+            }
+            _ => Err(self.timeline_for(change).err().unwrap_or_else(|| {
+                conflict(
+                    "decided-in-an-older-state",
+                    "the cluster state changed after this decision was made; the coordinator reevaluates",
+                )
+            })),
+        }
+    }
+
+    fn timeline_for(&self, change: &EpochChange) -> Result<TimelineId, Rejected> {
+        match change.cause {
+            Cause::PledgeRepair => Ok(self.timeline),
+            Cause::Adoption => {
+                let reported = change
+                    .released
+                    .get(&change.to)
+                    .and_then(|release| release.position);
+                reported.map(|position| position.timeline).ok_or_else(|| {
+                    conflict(
+                        "no-position",
+                        "the running server has not reported its WAL position",
+                    )
+                })
+            }
+            _ => self.timeline_after(change),
+        }
+    }
+
+    pub(super) fn raise_level(&mut self, level: u64, auto_standbys: bool, at: WallTime) -> Outcome {
+        if level <= self.level {
+            return Ok(Applied::Unchanged);
+        }
+        self.level = level;
+        self.auto_standbys = false;
+        if auto_standbys {
+            self.settings.sync_standbys = AUTO;
+        }
+        self.record_event(
+            at,
+            "feature-level-raised",
+            format!("all agents support feature level {level}; older agents can no longer join"),
+        );
+        let (number, by_size) = (self.settings.sync_standbys, self.auto_standbys_for_cluster());
+        if number != AUTO && number < by_size {
+            let text = format!(
+                "\"sync_standbys\" remains {number}, but {by_size} would tolerate more simultaneous \
+                 node failures; consider \"pgctl config set sync_standbys=auto\""
+            );
+            self.record_event(at, "more-standbys-could-be-waited-for", text);
+        }
+        Ok(Applied::Done)
+    }
+
+    /// Records that an input of the promotion gate has changed.
+    pub(super) fn bump_revision(&mut self) {
+        if self.level > 0 {
+            self.revision = self.revision.saturating_add(1);
+        }
+    }
+}
+
+impl Command {
+    /// Returns whether this command can change an input of the promotion gate.
+    pub(super) fn affects_promotion_gate(&self) -> bool {
+        if let Command::Procedure { act, .. } = self {
+            return matches!(**act, ProcedureCommand::Control { .. });
+        }
+        !matches!(
+            self,
+            Command::Note { .. }
+                | Command::Duty(_)
+                | Command::Rollout { .. }
+                | Command::AdmitClients { .. }
+                | Command::Upgrade { .. }
+                // `Inherit` increments the revision itself if it changes more than the upgrade's health.
+                | Command::Inherit { .. }
+                | Command::PlanSwitchover { .. }
+                | Command::Present { .. }
+                | Command::RecordPoolerPause { .. }
+ | Command::RecordPoolerResume { .. }
+        )
+    }
+}

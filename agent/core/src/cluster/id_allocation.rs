@@ -1,0 +1,72 @@
+//! Allocation of node IDs and timeline numbers, which only increase. A command can contain any number, so an overflow
+//! must be rejected instead of causing a panic.
+
+use super::apply::conflict;
+use super::{ClusterState, EpochChange, Rejected};
+use crate::ids::NodeId;
+use crate::pg::TimelineId;
+
+/// Returns the node ID that follows `node`.
+pub(super) fn next_node_id(node: NodeId) -> Result<u64, Rejected> {
+    node.0.checked_add(1).ok_or_else(|| {
+        conflict(
+            "numbers-used-up",
+            format!("no node ID is available after {node}; the cluster must be bootstrapped again"),
+        )
+    })
+}
+
+/// The distance between granted timelines, which leaves three numbers unused.
+///
+/// PostgreSQL gives a manually promoted server the lowest number above those it knows, which is then one that no grant
+/// will ever reserve. The number alone therefore identifies that server's WAL and any standby that followed it. This
+/// holds for up to three consecutive manual promotions.
+const TIMELINE_STEP: u32 = 4;
+/// The minimum number of timelines that a promoted standby cluster skips, to stay clear of those that its source
+/// cluster may reserve.
+const SITE_TIMELINE_GAP: u32 = 16 * TIMELINE_STEP;
+
+impl ClusterState {
+    /// Returns the distance to the next granted timeline.
+    ///
+    /// The source cluster does not learn of a standby cluster's promotion, and may promote a server too. With the same
+    /// timeline number, servers would confuse the two histories. Two standby clusters may also be promoted, so the
+    /// distance depends on the cluster ID.
+    fn timeline_step(&self) -> u32 {
+        match self.following {
+            // Level 0 agents use the next number, and all agents must compute the same one.
+            None if self.level == 0 => 1,
+            None => TIMELINE_STEP,
+            Some(_) => {
+                let id = self
+                    .cluster_id
+                    .bytes()
+                    .fold(0_u32, |sum, byte| sum.wrapping_add(u32::from(byte)));
+                SITE_TIMELINE_GAP + id % SITE_TIMELINE_GAP
+            }
+        }
+    }
+
+    /// Reserves a timeline above every known one, so that no two promotions share a number.
+    pub(super) fn timeline_after(&self, change: &EpochChange) -> Result<TimelineId, Rejected> {
+        let positions = change.released.values().filter_map(|release| release.position);
+        // Level 0 agents do not know `newest_timeline`.
+        let used = change
+            .released
+            .values()
+            .filter_map(|release| release.newest_timeline.filter(|_| self.level > 0));
+        let highest = positions
+            .map(|position| position.timeline)
+            .chain(used)
+            .fold(self.timeline, TimelineId::max);
+        highest.0.checked_add(self.timeline_step()).map(TimelineId).ok_or_else(|| {
+            conflict(
+                "timelines-used-up",
+                format!(
+                    "a node reports timeline {highest}, and no higher timeline ID is available; move \
+                     its data directory away to reinitialize it"
+                ),
+            )
+        })
+    }
+}

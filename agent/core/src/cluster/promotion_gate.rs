@@ -1,0 +1,599 @@
+//! The promotion gate: the only place that decides whether an epoch may be granted.
+//!
+//! The coordinator evaluates it before proposing a grant, and `pgctl explain` prints its result. It depends only on the
+//! replicated state and the grant itself.
+//!
+//! At [feature level](super::FEATURE_LEVEL) 0, every node evaluates it again when applying the grant. Its results at
+//! that level must therefore equal those of the release that has only level 0.
+
+mod messages;
+
+use super::{
+    Cause, ClusterState, EpochChange, MemberKind, Pledged, Quorum, Release, RestorePhase, SitePhase,
+    StonithMode, SyncMode, SyncRule, UNKNOWN_LOSS, self_fencing_proof,
+};
+use crate::ids::NodeId;
+use crate::pg::Position;
+use crate::reason::Reason;
+use crate::sabotage::Rule;
+use crate::units::Size;
+use messages::uncovered;
+use std::collections::BTreeSet;
+
+/// Evaluates every check for the grant. The grant is accepted if all of them pass.
+#[must_use]
+pub fn check(state: &ClusterState, change: &EpochChange) -> Vec<Reason> {
+    let mut checks = vec![
+        epoch_is_newest(state, change),
+        automation_is_on(state, change),
+        no_restore_in_progress(state, change),
+        data_is_on_restored_timeline(state, change),
+        target_can_hold(state, change),
+        old_holder_is_fenced(state, change),
+        old_holder_is_off(state, change),
+        acknowledged_commits_are_kept(state, change),
+        target_is_furthest(state, change),
+        new_rule_fits(state, change),
+    ];
+    if state.level > 0 {
+        checks.push(timelines_were_granted(state, change));
+    }
+    checks.extend(not_a_standby_cluster(state, change));
+    checks.extend(no_upgrade_in_progress(state, change));
+    checks
+}
+
+/// Blocks grants while `pg_upgrade` converts this cluster's files, because only the new cluster may serve them.
+fn no_upgrade_in_progress(state: &ClusterState, change: &EpochChange) -> Option<Reason> {
+    const ID: &str = "no-upgrade-in-the-way";
+    if state.files_consumed_by_upgrade(change.to) {
+        return Some(Reason::blocked(
+            ID,
+            format!(
+                "the new PostgreSQL version has modified the data files of node \"{}\"",
+                state.name_of(change.to)
+            ),
+            "Another node must become primary. This node is then reinitialized.",
+        ));
+    }
+    let phase = state.stopped_by_upgrade()?;
+    Some(Reason::blocked(
+        ID,
+        format!("an upgrade with pg_upgrade is in phase \"{}\"", phase.name()),
+        "Check \"pgctl upgrade status\". To return to this version, run \"pgctl upgrade abort\" before \
+         the new cluster serves clients, or \"pgctl upgrade rollback\" afterward.",
+    ))
+}
+
+/// Blocks promotions in a standby cluster until an operator promotes the cluster.
+fn not_a_standby_cluster(state: &ClusterState, change: &EpochChange) -> Option<Reason> {
+    const ID: &str = "no-other-site-is-followed";
+    let following = state.following.as_ref()?;
+    let takes_over = following.phase == SitePhase::TakingOver && state.creator == Some(change.to);
+    Some(match takes_over {
+        true => Reason::passed(ID, "an operator requested promotion of this standby cluster"),
+        false => Reason::blocked(
+            ID,
+            format!("this cluster is a standby cluster of {}", following.site),
+            "If the source cluster no longer accepts writes, run \"pgctl site promote\".",
+        ),
+    })
+}
+
+#[must_use]
+pub fn all_passed(reasons: &[Reason]) -> bool {
+    reasons.iter().all(|reason| reason.open)
+}
+
+/// Returns whether the current lease holder also gets the next epoch. No other node can have written in between, so
+/// neither fencing nor a comparison of positions is needed.
+fn keeps_same_holder(state: &ClusterState, change: &EpochChange) -> bool {
+    state.holder == Some(change.to) && matches!(change.cause, Cause::PledgeRepair | Cause::Renewal)
+}
+
+fn is_first_grant(state: &ClusterState) -> bool {
+    state.holder.is_none()
+}
+
+fn node_names(state: &ClusterState, nodes: impl IntoIterator<Item = NodeId>) -> String {
+    let node_names: Vec<String> = nodes.into_iter().map(|node| state.name_of(node)).collect();
+    if node_names.is_empty() {
+        "none".to_owned()
+    } else {
+        node_names.join(", ")
+    }
+}
+
+/// Returns the pledged nodes that reported a position: the set `R` of `docs/safety.md`.
+#[must_use]
+pub fn pledged(change: &EpochChange) -> Pledged {
+    change
+        .released
+        .iter()
+        .filter(|(_, release)| release.effective_position().is_some())
+        .map(|(node, release)| (*node, release.data))
+        .collect()
+}
+
+/// Rejects positions on timelines that no grant reserved. A manually promoted server has such a timeline, and its
+/// number cannot be compared with granted ones.
+fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "timelines-were-granted";
+    let positions = || {
+        change
+            .released
+            .iter()
+            .filter_map(|(node, release)| Some((*node, release.effective_position()?)))
+    };
+    if is_first_grant(state) || keeps_same_holder(state, change) {
+        return Reason::passed(ID, "no WAL positions need to be compared");
+    }
+    match positions().find(|(_, position)| !state.was_granted(position.timeline)) {
+        None => Reason::passed(ID, "all relevant WAL positions are on granted timelines"),
+        Some((node, position)) => Reason::blocked(
+            ID,
+            format!(
+                "node \"{}\" is at {position}, and no grant reserved that timeline",
+                state.name_of(node)
+            ),
+            "No action is needed. The node is excluded from promotion and rewound.",
+        ),
+    }
+}
+
+fn epoch_is_newest(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "epoch-is-newest";
+    if change.from == state.epoch
+        && change.sync.epoch == state.epoch.next()
+        && change.sync.primary == change.to
+    {
+        Reason::passed(ID, format!("epoch {} is the current epoch", state.epoch))
+    } else {
+        Reason::blocked(
+            ID,
+            format!(
+                "the grant ends epoch {}, but the current epoch is {}",
+                change.from, state.epoch
+            ),
+            "No action is needed. Another decision was applied first, and the coordinator reevaluates.",
+        )
+    }
+}
+
+fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "automation-is-on";
+    let is_manual = matches!(
+        change.cause,
+        Cause::Switchover | Cause::ManualFailover | Cause::PledgeRepair | Cause::Restore
+    );
+    match &state.pause {
+        Some(pause) if !is_manual => Reason::blocked(
+            ID,
+            format!("automatic failover is paused: {}", pause.reason),
+            "Run \"pgctl resume\" or \"pgctl failover --to NODE\".",
+        ),
+        _ => Reason::passed(
+            ID,
+            "the cluster is not paused, or the change was requested manually",
+        ),
+    }
+}
+
+/// During an in-place restore, only the restored node may be promoted: after the operator has committed the restore,
+/// and at the position that was inspected.
+fn no_restore_in_progress(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "no-restore-in-the-way";
+    let Some(running) = &state.restores.running else {
+        return match change.cause {
+            Cause::Restore => Reason::blocked(
+                ID,
+                "no in-place restore is in progress",
+                "No action is needed. The restore has ended.",
+            ),
+            _ => Reason::passed(ID, "no in-place restore is in progress"),
+        };
+    };
+    let name = state.name_of(running.node);
+    let pledged_position = change.released.get(&change.to).and_then(Release::effective_position);
+    let inspected = running.reached.as_ref().map(|reached| reached.position);
+    let is_restore_grant = change.cause == Cause::Restore
+        && change.to == running.node
+        && running.phase == RestorePhase::Committing
+        && change.from == running.epoch;
+    if is_restore_grant && inspected.is_some() && pledged_position == inspected {
+        return Reason::passed(
+            ID,
+            format!("node \"{name}\" is at the position where the restore was committed"),
+        );
+    }
+    if is_restore_grant {
+        let at = pledged_position.map_or_else(|| "an unknown position".to_owned(), |pledged_position| pledged_position.to_string());
+        return Reason::blocked(
+            ID,
+            format!("node \"{name}\" is at {at}, but the restore was committed at a different position"),
+            format!(
+                "Wait for node \"{name}\" to reach the recovery target again, or run \"pgctl restore \
+                 --abort\"."
+            ),
+        );
+    }
+    Reason::blocked(
+        ID,
+        format!(
+            "an in-place restore is in progress on node \"{name}\" ({})",
+            running.phase.name()
+        ),
+        "Check \"pgctl restore --status\", then use --commit or --abort.",
+    )
+}
+
+/// After an in-place restore, positions in the old history are ahead of the restored one, but must not count.
+fn data_is_on_restored_timeline(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "data-is-on-the-restored-line";
+    let Some(restored) = state.restores.line else {
+        return Reason::passed(ID, "no in-place restore restricts the timeline");
+    };
+    if keeps_same_holder(state, change) || change.cause == Cause::Restore {
+        return Reason::passed(
+            ID,
+            format!(
+                "node \"{}\" continues with its own data",
+                state.name_of(change.to)
+            ),
+        );
+    }
+    if change.cause == Cause::ManualFailover && accepted_loss(state, change).is_some() {
+        return Reason::passed(ID, "the operator accepted the loss of the restored data");
+    }
+    let unrestored = change.released.iter().find(|(node, release)| {
+        release
+            .effective_position()
+            .is_some_and(|position| !state.restores.position_counts(**node, position))
+    });
+    match unrestored {
+        None => Reason::passed(
+            ID,
+            format!(
+                "all relevant WAL positions are on timeline {} or later",
+                restored.timeline
+            ),
+        ),
+        Some((node, _)) => Reason::blocked(
+            ID,
+            format!(
+                "node \"{}\" still has the data from before the restore",
+                state.name_of(*node)
+            ),
+            format!(
+                "Start node \"{}\", which has the restored data.",
+                state.name_of(restored.node)
+            ),
+        ),
+    }
+}
+
+fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "target-can-hold";
+    let name = state.name_of(change.to);
+    let is_manual = matches!(
+        change.cause,
+        Cause::Switchover | Cause::ManualFailover | Cause::Restore
+    );
+    // At bootstrap no other node has data, so a tag that blocked this node would leave the cluster without a primary.
+    let bootstraps = state.level > 0 && is_first_grant(state) && state.following.is_none();
+    match state.members.get(&change.to) {
+        None => Reason::blocked(
+            ID,
+            format!("{name} is not a member"),
+            "Choose a node from \"pgctl list\".",
+        ),
+        Some(member) if member.kind == MemberKind::Witness => Reason::blocked(
+            ID,
+            format!("node \"{name}\" is a witness and has no data"),
+            "Choose a data node.",
+        ),
+        Some(_) if state.fenced.contains_key(&change.to) => Reason::blocked(
+            ID,
+            format!(
+                "node \"{name}\" was fenced manually: {}",
+                state.fenced[&change.to].reason
+            ),
+            format!("Run \"pgctl unfence {name}\"."),
+        ),
+        Some(_) if state.maintenance.contains(&change.to) && !is_manual && !keeps_same_holder(state, change) => {
+            Reason::blocked(
+                ID,
+                format!("node \"{name}\" is in maintenance"),
+                "Run \"pgctl member maintenance NODE off\".",
+            )
+        }
+        Some(_) => match state.no_failover_reason(change.to) {
+            Some(why) if !is_manual && !bootstraps && !keeps_same_holder(state, change) => Reason::blocked(
+                ID,
+                format!("node \"{name}\" {why}"),
+                "Run \"pgctl failover --to NODE\", or change the tag with \"pgctl member tag NODE\".",
+            ),
+            _ => Reason::passed(ID, format!("node \"{name}\" is a data node")),
+        },
+    }
+}
+
+fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "old-holder-is-fenced";
+    if is_first_grant(state) {
+        return Reason::passed(ID, "there is no previous primary");
+    }
+    if keeps_same_holder(state, change) {
+        return Reason::passed(
+            ID,
+            format!(
+                "node \"{}\" continues with its own data",
+                state.name_of(change.to)
+            ),
+        );
+    }
+    let released: BTreeSet<NodeId> = change.released.keys().copied().collect();
+    if state.voters.is_majority(&released) {
+        let how = match change.receipt {
+            Some(receipt) if receipt.clean_end.is_some() => "the old primary was shut down cleanly",
+            Some(_) => "the old primary's server processes were stopped",
+            None => "the old primary's lease expired",
+        };
+        Reason::passed(
+            ID,
+            format!(
+                "{how}, and these voters released the lease: {}",
+                node_names(state, released)
+            ),
+        )
+    } else {
+        Reason::blocked(
+            ID,
+            format!(
+                "a majority has not released the old primary's lease (released: {}; voters: {})",
+                node_names(state, released),
+                node_names(state, state.voters.all())
+            ),
+            "Start the agents of a majority of the voters, or restore the network between them.",
+        )
+    }
+}
+
+/// In `required` mode an expired lease is not enough, because the lease cannot fence a machine that was frozen together
+/// with its clocks.
+fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "old-holder-is-off";
+    let Some(holder) = state.holder else {
+        return Reason::passed(ID, "there is no previous primary");
+    };
+    let name = state.name_of(holder);
+    if state.settings.stonith != StonithMode::Required {
+        return Reason::passed(
+            ID,
+            format!(
+                "power-off is not required (stonith = {})",
+                state.settings.stonith.name()
+            ),
+        );
+    }
+    if change.to == holder && keeps_same_holder(state, change) {
+        return Reason::passed(ID, format!("node \"{name}\" remains the primary"));
+    }
+    if let Some(evidence) = self_fencing_proof(state, change.receipt.as_ref(), &change.released) {
+        return Reason::passed(ID, evidence);
+    }
+    match state.holder_power_off_proof() {
+        Some(proof) => Reason::passed(
+            ID,
+            format!(
+                "node \"{name}\" was powered off by {} with {}",
+                proof.by, proof.device
+            ),
+        ),
+        None => Reason::blocked(
+            ID,
+            format!("power-off of node \"{name}\" is not confirmed (stonith = required)"),
+            format!(
+                "Wait for the fence device to power off the node, or for its agent to confirm that \
+                 PostgreSQL has stopped. If you have verified that the machine is off, run \"pgctl \
+                 fence confirm {name}\"."
+            ),
+        ),
+    }
+}
+
+fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "acknowledged-commits-are-kept";
+    if is_first_grant(state) {
+        return Reason::passed(ID, "no commit has been acknowledged yet");
+    }
+    if Rule::AcknowledgedCommitsAreKept.is_off() {
+        return Reason::passed(ID, "sabotaged");
+    }
+    if keeps_same_holder(state, change) {
+        return Reason::passed(ID, "the primary is unchanged and has all its commits");
+    }
+    if change.cause == Cause::Restore {
+        return Reason::passed(
+            ID,
+            "the operator accepted the data loss by committing the restore",
+        );
+    }
+    if let Some(why) = accepted_loss(state, change) {
+        return Reason::passed(ID, why);
+    }
+    let released = pledged(change);
+    let rules = rules_with_possible_commits(state, change);
+    let best = most_advanced(change).map(|(position, _)| position);
+    // A promoted standby cluster has no rules for the commits that it received.
+    if let Some(granted) = state
+        .granted_at
+        .filter(|at| state.level > 0 && rules.is_empty() && best < Some(*at))
+    {
+        return Reason::blocked(
+            ID,
+            format!("the cluster had received WAL up to {granted}, but no pledged node has it now"),
+            "Start a node that has this WAL, or accept the loss with \"pgctl failover --to NODE \
+             --accept-data-loss\".",
+        );
+    }
+    let intact_for = |quorum: &Quorum| {
+        let mut intact = released.clone();
+        intact.retain(|node, _| {
+            let position = change.released.get(node).and_then(Release::effective_position);
+            state.level == 0 || position.is_some_and(|at| !state.is_behind_its_grant(*node, at, quorum.epoch))
+        });
+        intact
+    };
+    let is_covered = |quorum: &Quorum| {
+        let proved = match state.level {
+            0 => covered_by_later_holder(rules, quorum, &released),
+            _ => best.is_some_and(|best| state.has_all_commits_of(quorum.epoch, best)),
+        };
+        proved || quorum.covered_by(&intact_for(quorum))
+    };
+    match Quorum::possible(rules).into_iter().find(|quorum| !is_covered(quorum)) {
+        None => Reason::passed(
+            ID,
+            format!(
+                "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
+                node_names(state, released.into_keys())
+            ),
+        ),
+        Some(quorum) => uncovered(state, &quorum, &intact_for(&quorum), ID),
+    }
+}
+
+/// Returns why this grant may lose acknowledged commits, or `None` if it must not.
+fn accepted_loss(state: &ClusterState, change: &EpochChange) -> Option<String> {
+    let bytes = change.may_lose_bytes?;
+    if change.cause == Cause::ManualFailover {
+        return Some(match bytes {
+            // This text is stored with the grant, so at level 0 it must match the older release's.
+            UNKNOWN_LOSS if state.level > 0 => "the operator accepted a loss of unknown size".to_owned(),
+            _ => format!("the operator accepted the loss of up to {} of WAL", Size(bytes)),
+        });
+    }
+    let bound = state.settings.max_lag_bytes;
+    (state.settings.sync_mode == SyncMode::Async && bytes <= bound).then(|| {
+        format!(
+            "the asynchronous standby is {} behind (limit: {})",
+            Size(bytes),
+            Size(bound)
+        )
+    })
+}
+
+/// Returns the recorded rules under which a commit may have been acknowledged.
+///
+/// An epoch's commits are on the timeline reserved for it. If its lease holder has pledged to the next epoch with a
+/// position on an earlier timeline, it was never promoted and never will be, so that epoch's rules are dropped.
+/// Otherwise, a node that cannot keep a lease would be the only one eligible for the next grant.
+#[must_use]
+pub fn rules_with_possible_commits<'a>(state: &'a ClusterState, change: &EpochChange) -> &'a [SyncRule] {
+    let never_promoted = state.promotion.is_none()
+        && holder_position(state, change).is_some_and(|position| position.timeline < state.timeline);
+    let older = || {
+        state
+            .sync
+            .iter()
+            .take_while(|rule| rule.epoch < state.epoch)
+            .count()
+    };
+    match never_promoted {
+        true => &state.sync[..older()],
+        false => &state.sync,
+    }
+}
+
+/// Returns the current lease holder's pledged position, if it is from the data directory with which the epoch was
+/// granted.
+fn holder_position(state: &ClusterState, change: &EpochChange) -> Option<Position> {
+    let holder = state.holder?;
+    let release = change.released.get(&holder)?;
+    release.position.filter(|_| state.was_granted_with(release.data))
+}
+
+/// At feature level 0, the lease holder of a later epoch covers the commits of earlier epochs: its grant passed this
+/// gate, and no commit was acknowledged under an earlier rule since. From level 1, any node that has reached that
+/// grant's position covers them instead.
+fn covered_by_later_holder(rules: &[SyncRule], quorum: &Quorum, released: &Pledged) -> bool {
+    rules
+        .iter()
+        .any(|later| later.epoch > quorum.epoch && released.contains_key(&later.primary))
+}
+
+/// Returns the most advanced position among the pledged nodes, and the nodes at that position.
+#[must_use]
+pub fn most_advanced(change: &EpochChange) -> Option<(Position, BTreeSet<NodeId>)> {
+    let best = change.released.values().filter_map(Release::effective_position).max()?;
+    let nodes_at_best = change
+        .released
+        .iter()
+        .filter(|(_, release)| release.effective_position() == Some(best));
+    Some((best, nodes_at_best.map(|(node, _)| *node).collect()))
+}
+
+fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "target-is-furthest";
+    if is_first_grant(state) || keeps_same_holder(state, change) {
+        return Reason::passed(
+            ID,
+            format!(
+                "node \"{}\" is the first primary or remains the primary",
+                state.name_of(change.to)
+            ),
+        );
+    }
+    let name = state.name_of(change.to);
+    let Some(target) = change.released.get(&change.to).and_then(Release::effective_position) else {
+        return Reason::blocked(
+            ID,
+            format!("node \"{name}\" has not pledged, or its server is not running"),
+            format!("Start the agent and PostgreSQL on node \"{name}\"."),
+        );
+    };
+    match most_advanced(change) {
+        Some((best, nodes_at_best)) if target < best && accepted_loss(state, change).is_none() => Reason::blocked(
+            ID,
+            format!(
+                "node \"{name}\" is at {target}, behind {} at {best}",
+                node_names(state, nodes_at_best)
+            ),
+            "No action is needed. The coordinator chooses the most advanced node.",
+        ),
+        _ => Reason::passed(
+            ID,
+            format!("node \"{name}\" is at {target}, and no pledged node is ahead"),
+        ),
+    }
+}
+
+fn new_rule_fits(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "new-rule-fits";
+    let non_data_nodes: Vec<NodeId> = change
+        .sync
+        .members
+        .iter()
+        .copied()
+        .filter(|node| !state.data_members().any(|(id, _)| id == *node))
+        .collect();
+    if change.sync.members.contains(&change.to) || !non_data_nodes.is_empty() {
+        return Reason::blocked(
+            ID,
+            format!(
+                "the synchronous set ({}) must consist of data nodes other than the primary",
+                node_names(state, change.sync.members.clone())
+            ),
+            "No action is needed. The coordinator reevaluates.",
+        );
+    }
+    Reason::passed(
+        ID,
+        format!(
+            "synchronous standbys: ANY {} ({})",
+            change.sync.k,
+            node_names(state, change.sync.members.iter().copied())
+        ),
+    )
+}

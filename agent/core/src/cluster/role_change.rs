@@ -1,0 +1,167 @@
+//! Requests for a switchover or a manual failover.
+
+use super::apply::{Outcome, conflict};
+use super::{
+    Applied, ClusterState, ManualFailoverRequest, MemberKind, ProcedureKind, Switchover, SwitchoverOutcome,
+    SwitchoverPhase,
+};
+use crate::ids::{NodeId, RequestId};
+use crate::time::WallTime;
+
+impl ClusterState {
+    pub(super) fn start_switchover(&mut self, request: &RequestId, to: NodeId, at: WallTime) -> Outcome {
+        let Some(from) = self.holder else {
+            return Err(conflict(
+                "no-primary",
+                "cannot switch over: the cluster has no primary; see \"pgctl explain\"",
+            ));
+        };
+        self.check_no_conflict(ProcedureKind::Switchover)?;
+        if let Some(running) = &self.switchover {
+            return Err(conflict(
+                "switchover-running",
+                format!(
+                    "a switchover to node \"{}\" is in progress; wait for it to finish",
+                    self.name_of(running.to)
+                ),
+            ));
+        }
+        if from == to {
+            return Err(conflict(
+                "already-primary",
+                format!("node \"{}\" is already the primary", self.name_of(to)),
+            ));
+        }
+        match self.members.get(&to) {
+            None => {
+                return Err(conflict(
+                    "not-a-member",
+                    format!("node {to} is not a member; see \"pgctl list\""),
+                ));
+            }
+            Some(member) if member.kind == MemberKind::Witness => {
+                return Err(conflict(
+                    "witness",
+                    format!("node \"{}\" is a witness and has no data", member.name),
+                ));
+            }
+            Some(_) => {}
+        }
+        self.planned_switchover
+            .take_if(|planned| planned.switchover_request_id() == *request);
+        self.switchover = Some(Switchover {
+            request: request.clone(),
+            from,
+            to,
+            epoch: self.epoch,
+            phase: SwitchoverPhase::Preparing,
+            since: at,
+        });
+        self.record_event(
+            at,
+            "switchover-started",
+            format!(
+                "from node \"{}\" to node \"{}\"",
+                self.name_of(from),
+                self.name_of(to)
+            ),
+        );
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn abort_switchover(&mut self, request: &RequestId, why: &str, at: WallTime) -> Outcome {
+        let Some(running) = self.switchover.take_if(|running| running.request == *request) else {
+            return Ok(Applied::Unchanged);
+        };
+        self.record_event(at, "switchover-aborted", why.to_owned());
+        self.last_switchover = Some(SwitchoverOutcome {
+            request: running.request,
+            from: running.from,
+            to: running.to,
+            succeeded: false,
+            message: why.to_owned(),
+        });
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn cancel_switchover(&mut self, at: WallTime) -> Outcome {
+        match self.switchover.clone() {
+            Some(running) if running.phase == SwitchoverPhase::Preparing => {
+                self.abort_switchover(&running.request, "canceled by an operator", at)
+            }
+            _ => Err(conflict(
+                "switchover-running",
+                "cannot cancel the switchover: it is no longer being prepared; see \"pgctl status\"",
+            )),
+        }
+    }
+
+    pub(super) fn drop_failover_request(&mut self, request: &RequestId, why: &str, at: WallTime) -> Applied {
+        if self
+            .failover_order
+            .take_if(|pending| pending.request == *request)
+            .is_none()
+        {
+            return Applied::Unchanged;
+        }
+        self.record_event(at, "failover-order-dropped", why.to_owned());
+        Applied::Done
+    }
+
+    pub(super) fn request_failover(
+        &mut self,
+        request: &RequestId,
+        to: NodeId,
+        accept_data_loss: bool,
+        at: WallTime,
+    ) -> Outcome {
+        let Some(holder) = self.holder else {
+            return Err(conflict(
+                "no-primary",
+                "cannot fail over: the cluster has no primary; see \"pgctl explain\"",
+            ));
+        };
+        self.check_no_conflict(ProcedureKind::ManualFailover)?;
+        // If the holder's data directory was replaced by a copy and no other node has the commits, only an accepted
+        // loss can promote it again.
+        if holder == to && !(accept_data_loss && self.level >= 4) {
+            return Err(conflict(
+                "already-primary",
+                format!(
+                    "node \"{}\" is already the lease holder of epoch {}; start its agent and \
+                     PostgreSQL, or choose another node",
+                    self.name_of(to),
+                    self.epoch
+                ),
+            ));
+        }
+        match self.members.get(&to) {
+            None => {
+                return Err(conflict(
+                    "not-a-member",
+                    format!("node {to} is not a member; see \"pgctl list\""),
+                ));
+            }
+            Some(member) if member.kind == MemberKind::Witness => {
+                return Err(conflict(
+                    "witness",
+                    format!("node \"{}\" is a witness and has no data", member.name),
+                ));
+            }
+            Some(_) => {}
+        }
+        self.failover_order = Some(ManualFailoverRequest {
+            request: request.clone(),
+            to,
+            epoch: self.epoch,
+            accept_data_loss,
+            since: at,
+        });
+        self.record_event(
+            at,
+            "failover-ordered",
+            format!("manual failover to node \"{}\" was requested", self.name_of(to)),
+        );
+        Ok(Applied::Done)
+    }
+}

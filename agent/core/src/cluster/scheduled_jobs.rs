@@ -1,0 +1,444 @@
+//! Scheduled jobs, each of which runs on one node at a time: their claims and their results.
+//!
+//! A claim is a compare-and-set on the replicated state. The node must *seal* its claim before it publishes the result,
+//! so a node whose claim was reassigned meanwhile discards its work.
+
+use super::apply::{Outcome, conflict};
+use super::{Applied, ClusterState, MemberKind, Settings};
+use crate::ids::NodeId;
+use crate::time::WallTime;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The number of finished runs that are retained.
+const MAX_RECORDS: usize = 50;
+
+/// The kind of a scheduled job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobKind {
+    /// A base backup into every repository.
+    Backup,
+    /// A test restore into a temporary directory.
+    Drill,
+    /// Logical dumps into every repository.
+    Dump,
+    /// Removal of the objects that the repositories' retention policies no longer require.
+    Expire,
+    /// Verification of a part of every repository.
+    Verify,
+}
+
+/// A run of a job that a node has claimed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobRun {
+    pub kind: JobKind,
+    /// The ID of the run and of its result, such as a backup.
+    pub id: String,
+    pub node: NodeId,
+    /// The incarnation of the node's agent. A restarted agent does not continue the run.
+    pub incarnation: u64,
+    /// The scheduled time that this run belongs to.
+    pub due: WallTime,
+    /// The attempt number, from 1 for each due time.
+    pub attempt: u32,
+    pub claimed_at: WallTime,
+    /// Whether the node has confirmed that it still has the claim, and so may publish its result.
+    #[serde(default)]
+    pub sealed: bool,
+}
+
+/// How a run ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobOutcome {
+    Done,
+    /// The node reported a failure.
+    Failed,
+    /// The node stopped reporting the run.
+    Lost,
+    /// The job was not started, or not retried.
+    Skipped,
+    /// The job completed but found a problem. It is not retried.
+    Alarm,
+}
+
+/// A finished run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobRecord {
+    pub kind: JobKind,
+    /// Empty if no run was started.
+    pub id: String,
+    /// The node's name; empty if no run was started.
+    pub node: String,
+    /// `None` for a run that an operator started.
+    pub due: Option<WallTime>,
+    pub attempt: u32,
+    pub began: WallTime,
+    pub ended: WallTime,
+    pub outcome: JobOutcome,
+    /// A message for operators.
+    pub text: String,
+    /// The backups that a successful drill restored.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drilled: Vec<DrilledBackup>,
+    /// The interrupted backup that this run completed. The backup keeps that ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed: Option<String>,
+}
+
+impl JobRecord {
+    /// Returns the ID under which the result is stored in the repository.
+    #[must_use]
+    pub fn result_id(&self) -> &str {
+        self.resumed.as_ref().unwrap_or(&self.id)
+    }
+}
+
+/// A backup that a drill has restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrilledBackup {
+    /// The configured name of the backup's repository.
+    pub repository: String,
+    /// `newest` or `older`.
+    pub which: String,
+    pub backup: String,
+    /// The time of the latest recovered commit, by the primary's clock.
+    pub reached: Option<WallTime>,
+}
+
+/// A request to run a job outside its schedule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobRequest {
+    /// The time of the request. The job is due from then until it has completed.
+    pub at: WallTime,
+    /// The reason, for operators.
+    pub why: String,
+}
+
+/// The replicated state of all scheduled jobs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledJobs {
+    pub running: BTreeMap<JobKind, JobRun>,
+    /// When each schedule took effect. Earlier due times are not caught up.
+    pub since: BTreeMap<JobKind, WallTime>,
+    /// The latest due time that was completed or skipped.
+    pub handled: BTreeMap<JobKind, WallTime>,
+    pub last_done: BTreeMap<JobKind, JobRecord>,
+    /// Pending requests outside the schedule.
+    #[serde(default)]
+    pub ordered: BTreeMap<JobKind, JobRequest>,
+    /// The latest finished runs, oldest first.
+    pub records: VecDeque<JobRecord>,
+}
+
+/// A change to the state of the scheduled jobs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "change", rename_all = "kebab-case")]
+pub enum JobCommand {
+    /// The coordinator assigns a run to a node.
+    Claim { duty: JobRun },
+    /// The node is about to publish its result.
+    Seal {
+        kind: JobKind,
+        id: String,
+        node: NodeId,
+    },
+    /// A claimed run, or one that an operator started, has ended.
+    End { record: JobRecord },
+    /// Requests a run as soon as possible.
+    Order {
+        kind: JobKind,
+        why: String,
+        at: WallTime,
+    },
+    /// Skips a due time.
+    Skip {
+        kind: JobKind,
+        due: WallTime,
+        why: String,
+        at: WallTime,
+    },
+}
+
+impl JobKind {
+    pub const ALL: [JobKind; 5] = [
+        JobKind::Backup,
+        JobKind::Drill,
+        JobKind::Dump,
+        JobKind::Expire,
+        JobKind::Verify,
+    ];
+
+    /// Returns the name used in settings and events.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            JobKind::Backup => "backup",
+            JobKind::Drill => "drill",
+            JobKind::Dump => "dump",
+            JobKind::Expire => "expire",
+            JobKind::Verify => "verify",
+        }
+    }
+
+    /// Returns this job's schedule setting.
+    #[must_use]
+    pub fn schedule(self, settings: &Settings) -> &str {
+        match self {
+            JobKind::Backup => &settings.backup_schedule,
+            JobKind::Drill => &settings.drill_schedule,
+            JobKind::Dump => &settings.dump_schedule,
+            JobKind::Expire => &settings.expire_schedule,
+            JobKind::Verify => &settings.verify_schedule,
+        }
+    }
+
+    /// Returns whether the job accesses only repositories, so that the role of its node's server is irrelevant.
+    #[must_use]
+    pub fn needs_no_server(self) -> bool {
+        matches!(self, JobKind::Expire | JobKind::Verify)
+    }
+}
+
+impl JobCommand {
+    pub(super) fn time(&self) -> Option<WallTime> {
+        match self {
+            JobCommand::Claim { duty: job } => Some(job.claimed_at),
+            JobCommand::Seal { .. } => None,
+            JobCommand::End { record } => Some(record.ended),
+            JobCommand::Order { at, .. } | JobCommand::Skip { at, .. } => Some(*at),
+        }
+    }
+
+    pub(super) fn set_time(&mut self, now: WallTime) {
+        match self {
+            JobCommand::Claim { duty: job } => job.claimed_at = now,
+            JobCommand::Seal { .. } => {}
+            JobCommand::End { record } => record.ended = now,
+            JobCommand::Order { at, .. } | JobCommand::Skip { at, .. } => *at = now,
+        }
+    }
+}
+
+impl ScheduledJobs {
+    /// Returns the number of finished attempts for this due time.
+    #[must_use]
+    pub fn attempts(&self, kind: JobKind, due: WallTime) -> u32 {
+        self.attempts_for(kind, due)
+            .map(|record| record.attempt)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns the finished runs for this due time, oldest first.
+    pub fn attempts_for(&self, kind: JobKind, due: WallTime) -> impl Iterator<Item = &JobRecord> {
+        self.records
+            .iter()
+            .filter(move |record| record.kind == kind && record.due == Some(due))
+    }
+
+    /// Returns whether this due time was completed or skipped. A recorded time in the future came from a wrong clock,
+    /// and is ignored.
+    #[must_use]
+    pub fn is_handled(&self, kind: JobKind, due: WallTime, now: WallTime) -> bool {
+        self.handled
+            .get(&kind)
+            .is_some_and(|handled| *handled >= due && *handled <= now)
+    }
+}
+
+impl ClusterState {
+    pub(super) fn apply_job_command(&mut self, change: &JobCommand) -> Outcome {
+        match change {
+            JobCommand::Claim { duty: job } => self.claim_job(job),
+            JobCommand::Seal { kind, id, node } => self.seal_job(*kind, id, *node),
+            JobCommand::End { record } => self.end_job(record),
+            JobCommand::Order { kind, why, at } => Ok(self.request_job(*kind, why, *at)),
+            JobCommand::Skip { kind, due, why, at } => {
+                if self.duties.is_handled(*kind, *due, *at) {
+                    return Ok(Applied::Unchanged);
+                }
+                if self
+                    .duties
+                    .running
+                    .get(kind)
+                    .is_some_and(|running| running.due == *due)
+                {
+                    return Err(conflict("duty-claimed", "the job is already running"));
+                }
+                let record = JobRecord {
+                    kind: *kind,
+                    id: String::new(),
+                    node: String::new(),
+                    due: Some(*due),
+                    attempt: self.duties.attempts(*kind, *due),
+                    began: *at,
+                    ended: *at,
+                    outcome: JobOutcome::Skipped,
+                    text: why.clone(),
+                    drilled: Vec::new(),
+                    resumed: None,
+                };
+                self.duties.handled.insert(*kind, *due);
+                self.record_job_result(record);
+                Ok(Applied::Done)
+            }
+        }
+    }
+
+    /// Requests a run as soon as possible, unless one is already requested.
+    pub(super) fn request_job(&mut self, kind: JobKind, why: &str, at: WallTime) -> Applied {
+        if self.duties.ordered.contains_key(&kind) {
+            return Applied::Unchanged;
+        }
+        self.record_event(at, &format!("{}-ordered", kind.name()), why.to_owned());
+        let why = why.to_owned();
+        self.duties.ordered.insert(kind, JobRequest { at, why });
+        Applied::Done
+    }
+
+    fn claim_job(&mut self, job: &JobRun) -> Outcome {
+        if let Some(running) = self.duties.running.get(&job.kind) {
+            return Err(conflict(
+                "duty-claimed",
+                format!(
+                    "node \"{}\" is already running job \"{}\"",
+                    self.name_of(running.node),
+                    running.id
+                ),
+            ));
+        }
+        let request = self.duties.ordered.get(&job.kind);
+        let is_requested = request.is_some_and(|request| request.at == job.due);
+        if !is_requested && self.duties.is_handled(job.kind, job.due, job.claimed_at) {
+            return Err(conflict(
+                "duty-done",
+                "the job for that scheduled time was already handled",
+            ));
+        }
+        let is_data_node = |id| {
+            self.members
+                .get(&id)
+                .is_some_and(|member| member.kind == MemberKind::Data)
+        };
+        if !is_data_node(job.node) {
+            return Err(conflict(
+                "not-a-data-node",
+                "only a data node can run a scheduled job",
+            ));
+        }
+        let job = JobRun {
+            sealed: false,
+            ..job.clone()
+        };
+        let text = format!(
+            "job \"{}\" on node \"{}\", attempt {}",
+            job.id,
+            self.name_of(job.node),
+            job.attempt
+        );
+        let kind = format!("{}-begins", job.kind.name());
+        let at = job.claimed_at;
+        self.duties.running.insert(job.kind, job);
+        self.record_event(at, &kind, text);
+        Ok(Applied::Done)
+    }
+
+    fn seal_job(&mut self, kind: JobKind, id: &str, node: NodeId) -> Outcome {
+        match self.duties.running.get_mut(&kind) {
+            Some(running) if running.id == id && running.node == node => {
+                running.sealed = true;
+                Ok(Applied::Done)
+            }
+            _ => Err(conflict(
+                "duty-taken-over",
+                format!("job \"{id}\" is no longer assigned to this node; its result is discarded"),
+            )),
+        }
+    }
+
+    fn end_job(&mut self, record: &JobRecord) -> Outcome {
+        let running = self.duties.running.get(&record.kind);
+        let ends_running = running.is_some_and(|running| running.id == record.id);
+        if !ends_running && record.due.is_some() {
+            return Ok(Applied::Unchanged);
+        }
+        if ends_running {
+            self.duties.running.remove(&record.kind);
+        }
+        if record.outcome == JobOutcome::Done {
+            self.duties.last_done.insert(record.kind, record.clone());
+        }
+        if let Some(due) = record.due
+            && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
+        {
+            self.duties.handled.insert(record.kind, due);
+            // A run that began before the request does not satisfy it. Neither does a manual run, which may cover less.
+            let request = self.duties.ordered.get(&record.kind);
+            if request.is_some_and(|request| record.began >= request.at) {
+                self.duties.ordered.remove(&record.kind);
+            }
+        }
+        self.record_job_result(record.clone());
+        Ok(Applied::Done)
+    }
+
+    /// Ends a running job without another attempt for its scheduled time or request.
+    pub(super) fn cancel_job(&mut self, job: &JobRun, why: &str, at: WallTime) -> Applied {
+        self.duties.running.remove(&job.kind);
+        self.duties.handled.insert(job.kind, job.due);
+        if self
+            .duties
+            .ordered
+            .get(&job.kind)
+            .is_some_and(|request| request.at == job.due)
+        {
+            self.duties.ordered.remove(&job.kind);
+        }
+        self.record_job_result(JobRecord {
+            kind: job.kind,
+            id: job.id.clone(),
+            node: self.name_of(job.node),
+            due: Some(job.due),
+            attempt: job.attempt,
+            began: job.claimed_at,
+            ended: at,
+            outcome: JobOutcome::Skipped,
+            text: why.to_owned(),
+            drilled: Vec::new(),
+            resumed: None,
+        });
+        Applied::Done
+    }
+
+    fn record_job_result(&mut self, record: JobRecord) {
+        let outcome = match record.outcome {
+            JobOutcome::Done => "complete",
+            JobOutcome::Failed => "failed",
+            JobOutcome::Lost => "lost",
+            JobOutcome::Skipped => "skipped",
+            JobOutcome::Alarm => "alarm",
+        };
+        let parts = [record.result_id(), record.node.as_str(), record.text.as_str()];
+        let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        self.record_event(
+            record.ended,
+            &format!("{}-{outcome}", record.kind.name()),
+            parts.join(": "),
+        );
+        self.duties.records.push_back(record);
+        while self.duties.records.len() > MAX_RECORDS {
+            self.duties.records.pop_front();
+        }
+    }
+
+    /// Restarts each changed schedule from `at`.
+    pub(super) fn reschedule(&mut self, before: &Settings, at: WallTime) {
+        for kind in JobKind::ALL {
+            if kind.schedule(before) != kind.schedule(&self.settings) {
+                self.duties.since.insert(kind, at);
+            }
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Checks and chooses the target of a switchover.
+
+use super::{ClusterState, MemberKind, SyncMode};
+use crate::ids::NodeId;
+use crate::view::{ClusterView, SLOT_PREFIX, Server, StandbyView};
+use std::cmp::Reverse;
+use std::time::Duration;
+
+/// A node whose report is older than this cannot be the target of a switchover.
+pub const TARGET_MAX_AGE: Duration = Duration::from_secs(5);
+
+/// Why a node cannot be the target of a switchover.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{detail}. {hint}")]
+pub struct TargetError {
+    /// A stable kebab-case ID.
+    pub id: &'static str,
+    pub detail: String,
+    pub hint: String,
+}
+
+impl TargetError {
+    /// Returns whether a restart of the standby could be the only cause.
+    pub fn may_be_transient(&self) -> bool {
+        matches!(
+            self.id,
+            "target-is-no-standby" | "target-does-not-stream" | "lacks-logical-slots" | "no-target"
+        )
+    }
+}
+
+/// Checks from the latest reports that `target` can be the target of a switchover. The switchover itself checks again.
+///
+/// # Errors
+/// Returns the first check that fails.
+pub fn check_switchover_target<'a>(
+    state: &ClusterState,
+    view: &'a ClusterView,
+    age: impl Fn(NodeId) -> Option<Duration>,
+    target: NodeId,
+) -> Result<&'a StandbyView, TargetError> {
+    let name = state.name_of(target);
+    let target_error = |id, detail: String, hint: &str| TargetError {
+        id,
+        detail,
+        hint: hint.to_owned(),
+    };
+    let Some(member) = state.members.get(&target) else {
+        return Err(target_error(
+            "not-a-member",
+            format!("{name} is not a member"),
+            "Choose a node from \"pgctl list\".",
+        ));
+    };
+    if member.kind == MemberKind::Witness {
+        return Err(target_error(
+            "witness",
+            format!("node \"{name}\" is a witness and has no data"),
+            "Choose a data node.",
+        ));
+    }
+    if state.fenced.contains_key(&target) {
+        return Err(target_error(
+            "fenced-by-hand",
+            format!("node \"{name}\" was fenced manually"),
+            "Run \"pgctl unfence NODE\" first, or choose another node.",
+        ));
+    }
+    if state.holder == Some(target) {
+        return Err(target_error(
+            "already-primary",
+            format!("node \"{name}\" is already the primary"),
+            "Choose another node.",
+        ));
+    }
+    if state.settings.sync_mode != SyncMode::Async && !state.may_be_synchronous(target) {
+        return Err(target_error(
+            "not-in-the-synchronous-set",
+            format!("node \"{name}\" may lack commits: its tags exclude it from the synchronous set"),
+            "Run \"pgctl member tag NODE --unset nosync\" first, or choose another node.",
+        ));
+    }
+    if age(target).is_none_or(|age| age > TARGET_MAX_AGE) {
+        let since = age(target).map_or_else(
+            || "has never reported".to_owned(),
+            |age| format!("last reported {} s ago", age.as_secs()),
+        );
+        return Err(target_error(
+            "target-is-gone",
+            format!("node \"{name}\" {since}"),
+            "Start the node's agent, or choose another node.",
+        ));
+    }
+    let pg = view
+        .reports
+        .get(&target)
+        .and_then(|(_, report)| report.pg.as_ref());
+    let Some(Server::Standby(standby)) = pg.map(|pg| &pg.server) else {
+        return Err(target_error(
+            "target-is-no-standby",
+            format!("node \"{name}\" is not running as a standby"),
+            "Run \"pgctl explain\" to see why, or choose another node.",
+        ));
+    };
+    if !standby
+        .receiver
+        .as_ref()
+        .is_some_and(|receiver| receiver.streaming)
+    {
+        return Err(target_error(
+            "target-does-not-stream",
+            format!("node \"{name}\" is not streaming from the primary"),
+            "Wait until \"pgctl list\" shows the node as streaming, or choose another node.",
+        ));
+    }
+    Ok(standby)
+}
+
+/// Returns the primary's logical slots that `node` has no copy of.
+///
+/// A standby that has just started has not queried the primary yet. Until it has, every slot in the primary's data
+/// directory counts unless it is known to be physical.
+fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) -> Vec<&'a str> {
+    let server = |node| view.reports.get(&node)?.1.pg.as_ref();
+    let Some(standby) = server(node) else {
+        return Vec::new();
+    };
+    let primary = state.holder.and_then(server);
+    let Some(primary) = primary.filter(|_| standby.missing_slots.unchecked) else {
+        return standby.missing_slots.names.iter().map(String::as_str).collect();
+    };
+    let is_physical = |name: &String| {
+        let external = primary.outside_slots.as_ref();
+        name.starts_with(SLOT_PREFIX) || external.is_some_and(|slots| slots.contains_key(name))
+    };
+    let is_copied = |name: &String| standby.slot_names.iter().flatten().any(|slot| slot == name);
+    let names = primary.slot_names.iter().flatten();
+    names
+        .filter(|name| !is_physical(name) && !is_copied(name))
+        .map(String::as_str)
+        .collect()
+}
+
+/// Checks that `node` has a copy of every logical slot, so that their consumers can continue on it.
+///
+/// # Errors
+/// The message names the slots whose positions would be lost.
+pub fn check_logical_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -> Result<(), TargetError> {
+    match missing_slots(state, view, node).as_slice() {
+        [] => Ok(()),
+        missing => Err(TargetError {
+            id: "lacks-logical-slots",
+            detail: format!(
+                "node \"{}\" lacks logical replication slots ({}): promoting it would lose their positions",
+                state.name_of(node),
+                missing.join(", ")
+            ),
+            hint: "Wait for the slots to be copied (see \"pgctl explain\"), choose another node, or add \
+             --lose-slots."
+                .to_owned(),
+        }),
+    }
+}
+
+/// Chooses the target of a switchover that specifies none.
+///
+/// Candidates are the standbys in the synchronous set (all standbys in `async` mode) that pass the checks and are not
+/// excluded by a tag or by maintenance. They are ranked by having all logical slots, then by priority, then by replay
+/// position, because the most advanced one becomes writable first.
+///
+/// # Errors
+/// No standby is eligible. The message gives the reason for each.
+pub fn choose_target(
+    state: &ClusterState,
+    view: &ClusterView,
+    age: impl Fn(NodeId) -> Option<Duration>,
+) -> Result<NodeId, TargetError> {
+    let rule = state.sync_rule();
+    let mut rejections = Vec::new();
+    let mut eligible = Vec::new();
+    for (node, member) in state
+        .data_members()
+        .filter(|(node, _)| state.holder != Some(*node))
+    {
+        let in_set = rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&node))
+            || state.replaces_synchronous_target(node);
+        if let Some(why) = state.no_failover_reason(node) {
+            rejections.push(format!("node \"{}\" {why}", member.name));
+        } else if state.fenced.contains_key(&node) {
+            rejections.push(format!("node \"{}\" was fenced manually", member.name));
+        } else if state.maintenance.contains(&node) {
+            rejections.push(format!("node \"{}\" is in maintenance", member.name));
+        } else if !in_set && state.settings.sync_mode != SyncMode::Async {
+            rejections.push(format!("node \"{}\" is not in the synchronous set", member.name));
+        } else {
+            match check_switchover_target(state, view, &age, node) {
+                Ok(standby) => eligible.push((
+                    missing_slots(state, view, node).is_empty(),
+                    state.priority(node),
+                    standby.replay,
+                    standby.position,
+                    Reverse(node),
+                )),
+                Err(target_error) => rejections.push(target_error.detail),
+            }
+        }
+    }
+    eligible.into_iter()
+        .max()
+        .map(|(.., Reverse(node))| node)
+        .ok_or_else(|| TargetError {
+            id: "no-target",
+            detail: if rejections.is_empty() {
+                "there is no other data node".to_owned()
+            } else {
+                rejections.join("; ")
+            },
+            hint: "Specify a target with --to, or check \"pgctl explain\".".to_owned(),
+        })
+}
+
+impl super::Switchover {
+    /// The prefix of the request ID when a primary switches over because its WAL volume is full.
+    pub const DISK_FULL: &str = "disk-full";
+    /// The prefix of the request ID when a primary switches over because its machine is shutting down.
+    pub const MACHINE_STOPS: &str = "machine-stops";
+
+    /// Returns whether the primary is about to stop anyway, so that a slow switchover is better than none.
+    #[must_use]
+    pub fn is_emergency(&self) -> bool {
+        [Self::DISK_FULL, Self::MACHINE_STOPS]
+            .iter()
+            .any(|prefix| self.request.0.starts_with(prefix))
+    }
+}

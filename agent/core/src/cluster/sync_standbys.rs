@@ -1,0 +1,266 @@
+//! The number and choice of synchronous standbys, and the failures that the cluster survives as a result.
+
+use super::{ClusterState, Settings, SyncMode, SyncSite};
+use crate::ids::NodeId;
+use crate::units::Size;
+use std::collections::BTreeSet;
+
+/// The stored form of `sync_standbys = auto`, which derives the number from the number of data nodes.
+pub const AUTO: u32 = 0;
+
+/// Returns how many standbys commits wait for, given `data_nodes` promotable nodes. The primary and other nodes can
+/// then fail together, as long as a majority of the data nodes survives. With two nodes, the one standby must have
+/// every commit.
+#[must_use]
+pub fn auto_standby_count(data_nodes: usize) -> u32 {
+    let survived = data_nodes.saturating_sub(1) / 2;
+    u32::try_from(survived).unwrap_or(u32::MAX).clamp(1, 16)
+}
+
+impl ClusterState {
+    /// Returns how many standbys a commit waits for, provided that enough are available.
+    #[must_use]
+    pub fn required_standbys(&self) -> u32 {
+        self.required_standbys_with(&self.settings)
+    }
+
+    fn required_standbys_with(&self, settings: &Settings) -> u32 {
+        match settings.sync_standbys {
+            AUTO => self.auto_standbys_for_cluster(),
+            number => number,
+        }
+    }
+
+    /// Returns the effective value of `auto`.
+    pub(super) fn auto_standbys_for_cluster(&self) -> u32 {
+        let candidates = self.data_members().map(|(node, _)| node);
+        let candidates = candidates.filter(|node| self.is_auto_promotable(*node) && self.may_be_synchronous(*node));
+        auto_standby_count(candidates.count())
+    }
+
+    /// Reduces `standbys` to those that commits on `primary` should wait for. Each preference applies only if enough
+    /// standbys remain. `sync_site` comes first, because it is a durability guarantee. Then come the nodes that can be
+    /// promoted: a commit that only other nodes have would block an automatic failover.
+    pub(crate) fn prefer_standbys(&self, primary: NodeId, standbys: &mut BTreeSet<NodeId>) {
+        let mut prefer = |preferred: &dyn Fn(&NodeId) -> bool| {
+            if standbys.iter().filter(|node| preferred(node)).count() >= self.required_standbys() as usize {
+                standbys.retain(preferred);
+            }
+        };
+        if self.settings.sync_site == SyncSite::Other {
+            prefer(&|node| self.in_different_sites(primary, *node));
+        }
+        prefer(&|node| self.is_auto_promotable(*node));
+    }
+
+    /// Returns whether a switchover may go to `node` although commits do not wait for it, because `sync_site` has left
+    /// only unpromotable nodes in the synchronous set. A clean shutdown sends all WAL to `node`, and the promotion gate
+    /// checks that.
+    pub(crate) fn replaces_synchronous_target(&self, node: NodeId) -> bool {
+        let rule = self.sync_rule().filter(|rule| rule.k > 0);
+        self.settings.sync_site == SyncSite::Other
+            && self.may_be_synchronous(node)
+            && rule.is_some_and(|rule| !rule.members.iter().any(|member| self.is_auto_promotable(*member)))
+    }
+
+    /// Returns whether `sync_site = other` is set, but a commit can be acknowledged without a copy at another site.
+    #[must_use]
+    pub fn lacks_remote_copy(&self) -> bool {
+        let is_required = self.settings.sync_site == SyncSite::Other && self.settings.sync_mode != SyncMode::Async;
+        self.sync_rule().filter(|_| is_required).is_some_and(|rule| {
+            let local = rule
+                .members
+                .iter()
+                .filter(|node| !self.in_different_sites(rule.primary, **node));
+            local.count() >= rule.k as usize
+        })
+    }
+
+    /// Returns whether `node` can confirm the first commits of a new primary. PostgreSQL does not start a WAL receiver
+    /// while replay waits for `recovery_min_apply_delay`.
+    #[must_use]
+    pub fn confirms_after_promotion(&self, node: NodeId) -> bool {
+        self.may_be_synchronous(node) && self.delay_ms(node) == 0
+    }
+
+    /// Returns the synchronous set and its `k` under `settings`, assuming that every standby streams.
+    fn expected_set(&self, primary: NodeId, settings: &Settings) -> (BTreeSet<NodeId>, u32) {
+        let mut proposed = self.clone();
+        proposed.settings = settings.clone();
+        let standbys = self.data_members().map(|(node, _)| node).filter(|node| {
+            let is_direct = settings.sync_mode == SyncMode::Strict
+                || self.streams_from(*node).is_none_or(|it| it == primary);
+            let is_excluded = self.maintenance.contains(node) || self.fenced.contains_key(node);
+            *node != primary && is_direct && !is_excluded && self.may_be_synchronous(*node)
+        });
+        let mut members = standbys.collect();
+        proposed.prefer_standbys(primary, &mut members);
+        let k = proposed
+            .required_standbys()
+            .min(u32::try_from(members.len()).unwrap_or(u32::MAX));
+        (members, k)
+    }
+
+    /// Describes in one sentence which failures the cluster survives without an operator, under the current or proposed
+    /// `settings`.
+    #[must_use]
+    pub fn describe_fault_tolerance(&self, settings: &Settings) -> String {
+        let Some(rule) = self.sync_rule() else {
+            return "The cluster has no primary yet.".to_owned();
+        };
+        let primary = self.name_of(rule.primary);
+        if settings.sync_mode == SyncMode::Async {
+            return format!(
+                "If {primary} fails, a standby that is at most {} behind is promoted. Commits that it \
+                 has not received are lost.",
+                Size(settings.max_lag_bytes)
+            );
+        }
+        let changed = settings.sync_mode != self.settings.sync_mode
+            || settings.sync_standbys != self.settings.sync_standbys
+            || settings.sync_site != self.settings.sync_site;
+        let (members, k) = match changed {
+            true => self.expected_set(rule.primary, settings),
+            false => (rule.members.clone(), rule.k),
+        };
+        // Failover needs a majority of all agents, witnesses included.
+        let agents = self.members.len();
+        let voters_to_spare = agents.saturating_sub(1) / 2;
+        // Commits may have been confirmed by exactly those standbys that cannot be promoted.
+        let ineligible = members.iter().filter(|node| !self.is_auto_promotable(**node));
+        let eligible_copies = (k as usize).saturating_sub(ineligible.count());
+        let mut tolerated_losses = eligible_copies.min(voters_to_spare);
+        if eligible_copies == 0 {
+            return format!(
+                "If {primary} fails, automatic failover is unavailable: no eligible standby is \
+                 guaranteed to have every commit."
+            );
+        }
+        if settings.sync_mode == SyncMode::Strict && tolerated_losses > 0 {
+            let confirming = self
+                .data_members()
+                .filter(|(node, _)| self.confirms_after_promotion(*node));
+            let needed = self.required_standbys_with(settings) as usize;
+            // One of the remaining nodes is the new primary.
+            tolerated_losses = tolerated_losses.min(confirming.count().saturating_sub(needed + 1));
+            if tolerated_losses == 0 {
+                return format!(
+                    "If {primary} fails, another node takes over with every acknowledged commit, but new \
+                     commits block until {primary} returns: in strict mode, too few standbys remain \
+                     that are neither delayed nor tagged nosync."
+                );
+            }
+        }
+        match tolerated_losses {
+            0 => format!(
+                "If {primary} fails, automatic failover is unavailable: a cluster of {agents} agents \
+                 loses its majority when one fails. Add a witness."
+            ),
+            1 => format!(
+                "The cluster survives the loss of any one node, {primary} included: another takes over, and no acknowledged \
+                 commit is lost."
+            ),
+            _ => format!(
+                "The cluster survives the simultaneous loss of any {tolerated_losses} nodes, {primary} included: \
+                 another takes over, and no acknowledged commit is lost."
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::{Member, MemberKind, SyncRule};
+    use crate::ids::Epoch;
+
+    fn cluster(data: u64, witnesses: u64, k: u32) -> ClusterState {
+        let member = |id: u64| {
+            let kind = if id > data {
+                MemberKind::Witness
+            } else {
+                MemberKind::Data
+            };
+            let member = Member {
+                name: format!("n{id}"),
+                kind,
+                peer: String::new(),
+                http: String::new(),
+                postgres: String::new(),
+                tags: Default::default(),
+                nofailover: false,
+            };
+            (NodeId(id), member)
+        };
+        let mut state = ClusterState {
+            members: (1..=data + witnesses).map(member).collect(),
+            ..ClusterState::default()
+        };
+        state.settings.sync_standbys = AUTO;
+        state.sync = vec![SyncRule {
+            epoch: Epoch(1),
+            primary: NodeId(1),
+            k,
+            members: (2..=data).map(NodeId).collect(),
+            data: Default::default(),
+        }];
+        state
+    }
+
+    #[test]
+    fn a_majority_of_the_data_nodes_keeps_every_commit() {
+        for nodes in 3..=15_usize {
+            let copies = 1 + auto_standby_count(nodes) as usize;
+            let lost = nodes - (nodes / 2 + 1);
+            assert!(
+                copies > lost,
+                "{nodes} nodes: {copies} copies, and {lost} may be lost"
+            );
+        }
+        assert_eq!([1, 2, 3, 4, 5, 7].map(auto_standby_count), [1, 1, 1, 1, 2, 3]);
+    }
+
+    #[test]
+    fn auto_ignores_unpromotable_nodes() {
+        let mut state = cluster(5, 0, 2);
+        assert_eq!(state.required_standbys(), 2);
+        state.members.get_mut(&NodeId(5)).expect("a member").nofailover = true;
+        assert_eq!(state.required_standbys(), 1);
+    }
+
+    #[test]
+    fn proposed_settings_use_their_expected_sync_set() {
+        let mut state = cluster(3, 0, 0);
+        let mut proposed = state.settings.clone();
+        state.settings.sync_mode = SyncMode::Async;
+        state.sync[0].members.clear();
+        assert!(state.describe_fault_tolerance(&proposed).contains("any one node"));
+
+        let mut state = cluster(3, 0, 1);
+        state.level = crate::cluster::FEATURE_LEVEL;
+        for (member, site) in state.members.values_mut().zip(["east", "east", "west"]) {
+            member.tags.insert("site".to_owned(), site.to_owned());
+            member.nofailover = site == "west";
+        }
+        proposed.sync_site = SyncSite::Other;
+        assert!(state.describe_fault_tolerance(&proposed).contains("no eligible standby"));
+    }
+
+    #[test]
+    fn describes_tolerated_failures() {
+        let describe = |state: &ClusterState| state.describe_fault_tolerance(&state.settings);
+        assert!(describe(&cluster(5, 0, 2)).contains("any 2 nodes, n1 included"));
+        assert!(describe(&cluster(3, 0, 1)).contains("any one node, n1 included"));
+        assert!(describe(&cluster(2, 0, 1)).contains("witness"));
+        assert!(describe(&cluster(2, 1, 1)).contains("any one node"));
+        assert!(describe(&cluster(3, 0, 0)).contains("no eligible standby"));
+        let mut with_nofailover = cluster(2, 1, 1);
+        with_nofailover.members.get_mut(&NodeId(2)).expect("a member").nofailover = true;
+        assert!(describe(&with_nofailover).contains("no eligible standby"));
+        let asynchronous = Settings {
+            sync_mode: SyncMode::Async,
+            ..Settings::default()
+        };
+        assert!(cluster(3, 0, 1).describe_fault_tolerance(&asynchronous).contains("B behind"));
+    }
+}

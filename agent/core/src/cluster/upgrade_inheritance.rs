@@ -1,0 +1,319 @@
+//! The replicated state that the new cluster of a major upgrade inherits from the old one.
+//!
+//! The old cluster sends an [`Inheritance`] whenever it changes. The new cluster applies only the differences from the
+//! previous one, so a change made directly on the new cluster stays until the old cluster changes the same item. A
+//! rollback merges in the other direction.
+
+use super::apply::{Outcome, conflict};
+use super::{
+    CredentialRegistry, Applied, ClusterState, ManualFence, Pause, PlannedSwitchover, UPGRADE_GATE_LEVEL, UpgradeHealth,
+};
+use crate::ids::{NodeId, RequestId};
+use crate::time::WallTime;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Two clusters must not write to one WAL archive, so the operator sets these separately for the new version.
+pub const ARCHIVE_PARAMETERS: [&str; 5] = [
+    "archive_mode",
+    "archive_command",
+    "archive_library",
+    "archive_cleanup_command",
+    "restore_command",
+];
+
+/// The parts of a cluster's state that operators set. Nodes are identified by name, because each cluster assigns its
+/// own IDs.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inheritance {
+    settings: BTreeMap<String, String>,
+    tags: BTreeMap<String, BTreeMap<String, String>>,
+    /// The nodes in maintenance, each with the time at which it ends.
+    maintenance: BTreeMap<String, Option<WallTime>>,
+    fenced: BTreeMap<String, ManualFence>,
+    pause: Option<Pause>,
+    switchover: Option<ScheduledSwitchover>,
+    accesses: CredentialRegistry,
+}
+
+/// Settings can contain passwords.
+impl std::fmt::Debug for Inheritance {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Inheritance(..)")
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct ScheduledSwitchover {
+    request: RequestId,
+    to: Option<String>,
+    due: WallTime,
+}
+
+/// The new cluster's copy of the old cluster's state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Predecessor {
+    /// Increases with every change in the old cluster, so that a lagging agent cannot undo one.
+    pub sequence: u64,
+    pub inheritance: Inheritance,
+    /// An earlier release started the upgrade, so the operator may have configured the new cluster. Only later changes
+    /// and revocations are then inherited.
+    pub was_configured_manually: bool,
+    /// Whether the old ports lead to the new cluster while it accepts clients.
+    pub forwards_ports: bool,
+    /// For the metrics, which clients of the old HTTP port read from the new cluster. `None` once the upgrade is finished.
+    pub health: Option<UpgradeHealth>,
+}
+
+/// The entries that were added, changed (`Some`) or removed (`None`).
+fn changes<'a, V: PartialEq>(
+    before: &'a BTreeMap<String, V>,
+    after: &'a BTreeMap<String, V>,
+) -> impl Iterator<Item = (&'a String, Option<&'a V>)> {
+    let keys: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+    let changed = keys.into_iter().filter(|key| before.get(*key) != after.get(*key));
+    changed.map(|key| (key, after.get(key)))
+}
+
+fn is_archive_parameter(key: &str) -> bool {
+    key.strip_prefix("postgres.parameters.")
+        .is_some_and(|name| ARCHIVE_PARAMETERS.contains(&name))
+}
+
+impl ClusterState {
+    /// Returns the state that another cluster on the same nodes inherits. `serves` is whether that cluster serves the
+    /// clients.
+    #[must_use]
+    pub fn inheritance(&self, serves: bool) -> Inheritance {
+        // No `..` here: a new field must be assigned to one of these groups.
+        let ClusterState {
+            // Inherited.
+            settings,
+            tags,
+            maintenance,
+            maintenance_until,
+            fenced,
+            pause,
+            planned_switchover,
+            accesses,
+            // Passed in the new agents' configuration.
+            name: _,
+            members,
+            // Belong to one Raft group and its servers.
+            cluster_id: _,
+            system_id: _,
+            next_node: _,
+            voters: _,
+            secrets: _,
+            creator: _,
+            epoch: _,
+            holder: _,
+            timeline: _,
+            granted_at: _,
+            granted_before: _,
+            promotion: _,
+            sync: _,
+            walks: _,
+            level: _,
+            revision: _,
+            auto_standbys: _,
+            awaits_data: _,
+            clients: _,
+            present: _,
+            pooler_pauses: _,
+            requests: _,
+            predecessor: _,
+            // Operations on one cluster's servers, which a cutover waits for or makes obsolete.
+            switchover: _,
+            failover_order: _,
+            restart: _,
+            restores: _,
+            rollouts: _,
+            duties: _,
+            following: _,
+            upgrade: _,
+            procedures: _,
+            // History, which describes the old servers. The ledger of rollouts moves with the databases.
+            history: _,
+            events: _,
+            next_event: _,
+            last_switchover: _,
+            last_restart: _,
+            past_settings: _,
+            upgrades_given_up: _,
+        } = self;
+        let name = |node: &NodeId| members.get(node).map(|member| member.name.clone());
+        let mut settings = settings.to_map();
+        // A cluster without clients must not power off the machines of the one that has them.
+        settings.retain(|key, _| !is_archive_parameter(key) && (serves || key != "stonith"));
+        let until = |node| maintenance_until.get(node).copied();
+        let scheduled = |planned: &PlannedSwitchover| ScheduledSwitchover {
+            request: planned.request.clone(),
+            to: planned.to.as_ref().and_then(name),
+            due: planned.due,
+        };
+        Inheritance {
+            settings,
+            tags: tags
+                .iter()
+                .filter_map(|(node, tags)| Some((name(node)?, tags.clone())))
+                .collect(),
+            maintenance: maintenance
+                .iter()
+                .filter_map(|node| Some((name(node)?, until(node))))
+                .collect(),
+            fenced: fenced
+                .iter()
+                .filter_map(|(node, fence)| Some((name(node)?, fence.clone())))
+                .collect(),
+            // A pause would keep the new cluster from bootstrapping.
+            pause: pause.clone().filter(|_| serves),
+            switchover: planned_switchover.as_ref().filter(|_| serves).map(scheduled),
+            accesses: accesses.clone(),
+        }
+    }
+
+    /// Returns the state to send to the new cluster of the current upgrade; `None` without an upgrade, or if some
+    /// agents are too old.
+    #[must_use]
+    pub fn as_predecessor(&self) -> Option<Predecessor> {
+        let upgrade = self
+            .upgrade
+            .as_ref()
+            .filter(|_| self.level >= UPGRADE_GATE_LEVEL)?;
+        // After `pg_upgrade`, the new servers must have started before a pause can apply to them.
+        let has_started = upgrade.transfer.is_none() || upgrade.pause_ms.is_some();
+        Some(Predecessor {
+            was_configured_manually: upgrade.options.is_empty(),
+            sequence: self.next_event + upgrade.updates,
+            inheritance: self.inheritance(upgrade.new_cluster_admission().refused.is_none() && has_started),
+            forwards_ports: upgrade.forwards_ports,
+            health: upgrade.current_health().cloned(),
+        })
+    }
+
+    pub(super) fn inherit(&mut self, from: &Predecessor, at: WallTime) -> Outcome {
+        if self.level < UPGRADE_GATE_LEVEL {
+            let message = "some agents of the new cluster have not reported their version yet";
+            return Err(conflict("not-understood-by-all", message));
+        }
+        let known = self.predecessor.clone().unwrap_or_default();
+        if from.sequence < known.sequence || *from == known {
+            return Ok(Applied::Unchanged);
+        }
+        if self.predecessor.is_none() && from.was_configured_manually {
+            self.accesses.merge(&from.inheritance.accesses);
+        } else {
+            self.merge(&known.inheritance, &from.inheritance, at)?;
+        }
+        self.predecessor = Some(from.clone());
+        Ok(Applied::Done)
+    }
+
+    /// Applies the difference between two states of another cluster, completely or not at all.
+    pub(super) fn merge(&mut self, before: &Inheritance, after: &Inheritance, at: WallTime) -> Outcome {
+        if before == after {
+            return Ok(Applied::Unchanged);
+        }
+        let mut merged = self.clone();
+        merged.merge_settings(before, after, at)?;
+        merged.merge_nodes(before, after, at)?;
+        merged.accesses.merge(&after.accesses);
+        if before.pause != after.pause {
+            merged.pause.clone_from(&after.pause);
+        }
+        if before.switchover != after.switchover {
+            let planned = after.switchover.as_ref().map(|planned| PlannedSwitchover {
+                request: planned.request.clone(),
+                to: planned.to.as_deref().and_then(|name| merged.id_of(name)),
+                due: planned.due,
+            });
+            merged.plan_switchover(
+                planned.as_ref(),
+                "canceled in the other cluster of the upgrade",
+                at,
+            )?;
+        }
+        *self = merged;
+        self.bump_revision();
+        Ok(Applied::Done)
+    }
+
+    fn id_of(&self, name: &str) -> Option<NodeId> {
+        self.member_named(name).map(|(node, _)| node)
+    }
+
+    fn merge_settings(&mut self, before: &Inheritance, after: &Inheritance, at: WallTime) -> Outcome {
+        let mut settings = self.settings.clone();
+        for (key, value) in changes(&before.settings, &after.settings) {
+            let assigned = match value {
+                Some(value) => settings.assign(key, value),
+                None => settings.unassign(key),
+            };
+            assigned.map_err(|error| conflict("bad-settings", error.to_string()))?;
+        }
+        if settings == self.settings {
+            return Ok(Applied::Unchanged);
+        }
+        self.change_settings(&settings, "upgrade", at)
+    }
+
+    /// Nodes that only the other cluster has are skipped.
+    fn merge_nodes(&mut self, before: &Inheritance, after: &Inheritance, at: WallTime) -> Outcome {
+        let no_tags = BTreeMap::new();
+        for (name, tags) in changes(&before.tags, &after.tags) {
+            let Some(node) = self.id_of(name) else { continue };
+            let local = self.tags.entry(node).or_default();
+            for (tag, value) in changes(
+                before.tags.get(name).unwrap_or(&no_tags),
+                tags.unwrap_or(&no_tags),
+            ) {
+                match value {
+                    Some(value) => drop(local.insert(tag.clone(), value.clone())),
+                    None => drop(local.remove(tag)),
+                }
+            }
+        }
+        self.tags.retain(|_, tags| !tags.is_empty());
+        for (name, until) in changes(&before.maintenance, &after.maintenance) {
+            let Some(node) = self.id_of(name) else { continue };
+            self.set_maintenance(node, until.is_some(), until.copied().flatten(), at)?;
+        }
+        for (name, fence) in changes(&before.fenced, &after.fenced) {
+            let Some(node) = self.id_of(name) else { continue };
+            match fence {
+                Some(fence) => self.fence_node(node, &fence.reason, at)?,
+                None => self.unfence_node(node, at)?,
+            };
+        }
+        Ok(Applied::Done)
+    }
+}
+
+impl CredentialRegistry {
+    /// Keeps the later event for each name, so that no revocation is lost in either direction.
+    fn merge(&mut self, other: &CredentialRegistry) {
+        for (local, theirs) in [
+            (&mut self.revoked, &other.revoked),
+            (&mut self.joined, &other.joined),
+        ] {
+            for (name, at) in theirs {
+                let known = local.entry(name.clone()).or_insert(*at);
+                *known = (*known).max(*at);
+            }
+        }
+        for (name, granted) in &other.granted {
+            if self.granted.get(name).is_none_or(|local| local.at < granted.at) {
+                self.granted.insert(name.clone(), granted.clone());
+            }
+        }
+        let ended = |name: &String, granted: WallTime| {
+            self.revoked.get(name).is_some_and(|at| *at >= granted)
+                || (other.joined.contains_key(name) && !other.granted.contains_key(name))
+        };
+        let kept = self.granted.iter().filter(|(name, it)| !ended(name, it.at));
+        self.granted = kept.map(|(name, it)| (name.clone(), it.clone())).collect();
+    }
+}

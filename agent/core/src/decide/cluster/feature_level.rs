@@ -1,0 +1,60 @@
+//! Raises the feature level once every member's agent supports a higher one, and enables the features that need a
+//! migration.
+
+use super::failover::{regrant_to_holder, holder_is_healthy};
+use super::{ClusterAction, CoordinatorView};
+use crate::cluster::{Command, FEATURE_LEVEL, SyncRule};
+use crate::decide::Decision;
+use crate::ids::NodeId;
+use crate::time::MonoTime;
+
+/// Proposes a higher feature level if all members support it. That includes members that are down, because they must be
+/// able to read the log when they return.
+///
+/// All members must also have supported it at the same time. During a rolling upgrade, one agent may be downgraded
+/// before the last one is upgraded, while its earlier report is still recent.
+pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
+    if view.state.level >= FEATURE_LEVEL {
+        return None;
+    }
+    let mut level = FEATURE_LEVEL;
+    let mut all_since = MonoTime(0);
+    for node in view.state.members.keys() {
+        level = level.min(view.fresh_report(*node)?.level);
+        all_since = all_since.max(*view.memory.understands.get(node)?);
+    }
+    let latest_reports = view
+        .state
+        .members
+        .keys()
+        .map(|node| view.reports.reports.get(node));
+    let all_confirmed = latest_reports.flatten().all(|(at, _)| *at >= all_since);
+    (all_confirmed && level > view.state.level).then(|| {
+        let command = Command::RaiseLevel {
+            level,
+            at: view.wall,
+            // Keep a number that an operator has set meanwhile.
+            auto_standbys: view.state.auto_standbys && view.state.settings.version == 0,
+        };
+        Decision::execute("raise-feature-level", ClusterAction::Propose(command))
+    })
+}
+
+/// Replaces a rule that identifies nodes by name with one that identifies data directories. This needs a new epoch,
+/// because a standby's `application_name` is fixed for an epoch.
+pub(super) fn add_data_ids_to_rule(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decision<ClusterAction>> {
+    let by_name = view.state.sync_rule().filter(|rule| !rule.has_data_ids())?;
+    let is_stable = !view.state.has_multiple_sync_rules() && view.state.promotion.is_some() && holder_is_healthy(view, holder);
+    let all_ids_known = by_name
+        .members
+        .iter()
+        .chain([&holder])
+        .all(|node| view.data_id_of(*node).is_some());
+    if view.state.level == 0 || !is_stable || !all_ids_known {
+        return None;
+    }
+    let why = "synchronous rules now identify the data directory of each standby".to_owned();
+    regrant_to_holder(view, holder, "name-the-data", why, |rule: &SyncRule| {
+        rule.clone().with_data_ids(|node| view.data_id_of(node))
+    })
+}

@@ -1,0 +1,104 @@
+//! The information that the coordinator accumulates from node reports during the current epoch.
+
+use super::CoordinatorMemory;
+use crate::cluster::ClusterState;
+use crate::ids::NodeId;
+use crate::pg::Position;
+use crate::time::MonoTime;
+use crate::view::{ClusterView, PgObservation, Server};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The reported end of WAL is trusted only if the last renewal came at most this long after the report. The lease
+/// holder reports several times in that period.
+const MAX_UNREPORTED_TIME: Duration = Duration::from_millis(1_000);
+/// A voter that reported or answered within this time is in contact.
+const IN_CONTACT: Duration = Duration::from_millis(500);
+/// A longer loss of contact is an outage. The election of a Raft leader takes less.
+const OUTAGE: Duration = Duration::from_millis(1_250);
+
+/// The known end of the lease holder's WAL, and the age of that information.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrimaryWalEstimate {
+    /// The highest end that the lease holder or a streaming standby has reported. This is a lower bound.
+    pub end: Option<Position>,
+    /// When the lease holder itself last reported its end. A standby knows only what it has received.
+    pub told: Option<MonoTime>,
+    /// The time of the last renewal that a voter has reported.
+    pub lived: Option<MonoTime>,
+}
+
+impl PrimaryWalEstimate {
+    /// Returns the end of the lease holder's WAL; `None` if it may have written much more since its last report.
+    #[must_use]
+    pub fn known_end(&self) -> Option<Position> {
+        let reported_at = self.told?;
+        let silent = self.lived.map_or(Duration::ZERO, |last_renewal| last_renewal.since(reported_at));
+        self.end.filter(|_| silent <= MAX_UNREPORTED_TIME)
+    }
+}
+
+impl CoordinatorMemory {
+    /// Tracks the contact with a majority of the voters. Call it before each decision.
+    pub fn track_contact(&mut self, me: NodeId, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
+        let reported = reports.reports.iter().map(|(node, (at, _))| (*node, *at));
+        let answered = self.bound.iter().map(|(node, (at, _))| (*node, *at));
+        let recent = reported
+            .chain(answered)
+            .filter(|(_, at)| now.since(*at) <= IN_CONTACT);
+        if state
+            .voters
+            .is_majority(&recent.map(|(node, _)| node).chain([me]).collect())
+            && self
+                .contact
+                .replace(now)
+                .is_some_and(|before| now.since(before) > OUTAGE)
+        {
+            self.reconnected = Some(now);
+        }
+    }
+
+    /// Records that this node has become the coordinator after `previous`, which may be itself. Unless that was the
+    /// primary's node, the loss of the primary does not explain the change, but an outage does.
+    pub fn on_leader_change(&mut self, previous: NodeId, state: &ClusterState, me: NodeId, now: MonoTime) {
+        if state
+            .holder
+            .is_some_and(|holder| holder != previous || holder == me)
+        {
+            self.reconnected = Some(now);
+        }
+    }
+
+    /// Updates the memory from the latest reports.
+    pub fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
+        for (at, report) in reports.reports.values() {
+            let position = report.pg.as_ref().and_then(PgObservation::position);
+            // Ignore the lease holder's position if its data directory was replaced by an older copy.
+            let data = report.pg.as_ref().and_then(|pg| pg.data);
+            let is_holder_data = state.holder == Some(report.node) && state.was_granted_with(data);
+            if is_holder_data && position.is_some() {
+                // Before its promotion, the lease holder is a standby with a position from an earlier epoch.
+                self.word.end = self.word.end.max(position);
+                self.word.told = self.word.told.max(Some(*at));
+            } else if let Some(Server::Standby(standby)) = report.pg.as_ref().map(|pg| &pg.server)
+                && let Some(receiver) = &standby.receiver
+                && let Some(position) = position.filter(|position| position.timeline == state.timeline)
+            {
+                let lsn = position.lsn.max(receiver.latest_end);
+                self.word.end = self.word.end.max(Some(Position { lsn, ..position }));
+            }
+            if report.voter.epoch == state.epoch
+                && let Some(silent) = report.voter.silent_for
+            {
+                let ago = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
+                let renewed = MonoTime(at.0.saturating_sub(ago));
+                self.word.lived = self.word.lived.max(Some(renewed));
+            }
+            if report.level > state.level {
+                self.understands.entry(report.node).or_insert(*at);
+            } else {
+                self.understands.remove(&report.node);
+            }
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! Decides when a scheduled job is due and assigns it to a node. A job runs on one node at a time, is reassigned if
+//! that node is lost, and completes at most once per due time.
+
+use super::{ClusterAction, CoordinatorView};
+use crate::cluster::{
+    BackupSourceRule, Command, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, ProcedureKind, Settings,
+};
+use crate::decide::Decision;
+use crate::ids::NodeId;
+use crate::pg::Lsn;
+use crate::reason::Reason;
+use crate::schedule::Schedule;
+use crate::time::WallTime;
+use crate::units::{Size, HumanDuration};
+use crate::view::{NodeReport, Server};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const ID: &str = "scheduled-work-has-a-node";
+/// A job is lost when it has been missing from its node's reports for this long.
+const LOST_AFTER: Duration = Duration::from_secs(30);
+/// The same for a sealed job, which may be writing its last object.
+const SEALED_LOST_AFTER: Duration = Duration::from_secs(180);
+/// The delay after a failed attempt, multiplied by the number of attempts.
+const RETRY_MS: u64 = 15_000;
+/// The maximum of that delay. A requested job is retried until it succeeds.
+const MAX_RETRY_MS: u64 = 1_800_000;
+/// A due time is skipped after this many failed attempts.
+const MAX_ATTEMPTS: u32 = 5;
+/// With `prefer-standby`, the primary is used only this long after the due time.
+const PRIMARY_AFTER_MS: u64 = 600_000;
+
+/// Returns the next decision about scheduled jobs, if any.
+pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
+    let decided = JobKind::ALL
+        .into_iter()
+        .filter(|kind| view.state.may_start(ProcedureKind::Job(*kind)).is_ok())
+        .filter_map(|kind| match view.state.duties.running.get(&kind) {
+            Some(running) => end_if_lost(view, running),
+            None => start_if_due(view, kind),
+        });
+    // A job that waits for a node must not delay the others.
+    let mut first_waiting = None;
+    for decision in decided {
+        if !decision.actions.is_empty() {
+            return Some(decision);
+        }
+        first_waiting = first_waiting.or(Some(decision));
+    }
+    first_waiting
+}
+
+/// Ends a job whose node is lost or no longer reports it.
+fn end_if_lost(view: &CoordinatorView<'_>, running: &JobRun) -> Option<Decision<ClusterAction>> {
+    let since = view.memory.duty_silent_since.get(&running.kind)?;
+    let timeout = if running.sealed {
+        SEALED_LOST_AFTER
+    } else {
+        LOST_AFTER
+    };
+    if view.now.since(*since) < timeout {
+        return None;
+    }
+    let record = JobRecord {
+        kind: running.kind,
+        id: running.id.clone(),
+        node: view.name(running.node),
+        due: Some(running.due),
+        attempt: running.attempt,
+        began: running.claimed_at,
+        ended: view.wall,
+        outcome: JobOutcome::Lost,
+        text: format!("the job has not reported for {}", HumanDuration(view.now.since(*since))),
+        drilled: Vec::new(),
+        resumed: None,
+    };
+    Some(propose_job_command("duty-lost", JobCommand::End { record }))
+}
+
+/// Returns whether the node that claimed `job` reports that it is running it.
+#[must_use]
+pub fn is_reported(job: &JobRun, report: Option<&NodeReport>) -> bool {
+    report.is_some_and(|report| {
+        report.incarnation == job.incarnation
+            && report
+                .archive
+                .as_ref()
+                .is_some_and(|archive| archive.duties.contains(&job.id))
+    })
+}
+
+fn start_if_due(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Decision<ClusterAction>> {
+    let due = match view.state.duties.ordered.get(&kind) {
+        Some(request) => request.at,
+        None => match schedule_status(view, kind)? {
+            ScheduleStatus::Due(due) => due,
+            ScheduleStatus::Skipped(decision) => return Some(*decision),
+        },
+    };
+    let late_ms = view.wall.0.saturating_sub(due.0);
+    let attempts = view.state.duties.attempts(kind, due);
+    let last = view.state.duties.attempts_for(kind, due).last();
+    let pause = RETRY_MS.saturating_mul(u64::from(attempts)).min(MAX_RETRY_MS);
+    if last.is_some_and(|last| view.wall.0 < last.ended.0.saturating_add(pause)) {
+        return None;
+    }
+    match choose_node(view, kind, due, late_ms) {
+        Ok(report) => Some(propose_job_command(
+            "duty-claimed",
+            JobCommand::Claim {
+                duty: JobRun {
+                    kind,
+                    id: job_id(kind, due, attempts + 1),
+                    node: report.node,
+                    incarnation: report.incarnation,
+                    due,
+                    attempt: attempts + 1,
+                    claimed_at: view.wall,
+                    sealed: false,
+                },
+            },
+        )),
+        Err(why) => Some(Decision::wait(
+            "duty-waits",
+            Reason::blocked(
+                ID,
+                format!(
+                    "the scheduled {} was due {} min ago, but no node can run it: {why}",
+                    kind.name(),
+                    late_ms / 60_000
+                ),
+                "The job needs a streaming standby with low lag, a repository and free disk space. \
+                 Check \"pgctl list\" and \"pgctl wal status\".",
+            ),
+        )),
+    }
+}
+
+/// The state of a job's latest unhandled due time.
+enum ScheduleStatus {
+    Due(WallTime),
+    /// The job is too late or has failed too often, and this decision skips it.
+    Skipped(Box<Decision<ClusterAction>>),
+}
+
+fn schedule_status(view: &CoordinatorView<'_>, kind: JobKind) -> Option<ScheduleStatus> {
+    let settings = &view.state.settings;
+    // Schedules are validated before they are stored.
+    let schedule = Schedule::parse(kind.schedule(settings)).ok().flatten()?;
+    let since = view.state.duties.since.get(&kind).copied().unwrap_or_default();
+    let due = WallTime(schedule.last_due(view.wall.0, since.0)?);
+    if view.state.duties.is_handled(kind, due, view.wall) {
+        return None;
+    }
+    let late_ms = view.wall.0 - due.0;
+    if late_ms < jitter_ms(&view.state.cluster_id, due, settings) {
+        return None;
+    }
+    let skip = |why: String| {
+        let at = view.wall;
+        let decision = propose_job_command("duty-skipped", JobCommand::Skip { kind, due, why, at });
+        Some(ScheduleStatus::Skipped(Box::new(decision)))
+    };
+    let window_ms = settings.backup_window_minutes.saturating_mul(60_000);
+    if late_ms >= window_ms {
+        return skip(format!(
+            "the job was due {} min ago, and \"backup_window_minutes\" is {}",
+            late_ms / 60_000,
+            settings.backup_window_minutes
+        ));
+    }
+    let attempts = view.state.duties.attempts(kind, due);
+    if attempts >= MAX_ATTEMPTS {
+        let last = view.state.duties.attempts_for(kind, due).last();
+        let last = last.map(|last| format!("; last error on node \"{}\": {}", last.node, last.text));
+        return skip(format!("{attempts} attempts failed{}", last.unwrap_or_default()));
+    }
+    Some(ScheduleStatus::Due(due))
+}
+
+fn propose_job_command(rule: &str, change: JobCommand) -> Decision<ClusterAction> {
+    Decision::execute(rule, ClusterAction::Propose(Command::Duty(Box::new(change))))
+}
+
+/// Returns a start delay that is the same on every node but differs between clusters, so that clusters sharing a store
+/// do not all start at once.
+fn jitter_ms(cluster_id: &str, due: WallTime, settings: &Settings) -> u64 {
+    let limit = settings.backup_jitter_minutes.saturating_mul(60_000);
+    if limit == 0 {
+        return 0;
+    }
+    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    for byte in cluster_id.bytes().chain(due.0.to_le_bytes()) {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    }
+    hash % limit
+}
+
+/// Returns a job ID that sorts by due time and distinguishes attempts.
+fn job_id(kind: JobKind, due: WallTime, attempt: u32) -> String {
+    format!("{}-{:013}-{attempt}", kind.name(), due.0)
+}
+
+/// Chooses the node for a job: preferably the standby that affects commits least and has the lowest lag.
+fn choose_node<'a>(
+    view: &'a CoordinatorView<'_>,
+    kind: JobKind,
+    due: WallTime,
+    late_ms: u64,
+) -> Result<&'a NodeReport, String> {
+    if kind.needs_no_server() {
+        return choose_repository_node(view, kind, due);
+    }
+    let settings = &view.state.settings;
+    let holder = view.state.holder;
+    let end = holder
+        .and_then(|holder| view.fresh_report(holder)?.pg.as_ref()?.position())
+        .map(|position| position.lsn);
+    let tried: BTreeSet<&str> = view
+        .state
+        .duties
+        .attempts_for(kind, due)
+        .map(|record| record.node.as_str())
+        .collect();
+    let is_required_standby = |node| {
+        let rule = view.state.sync_rule();
+        rule.is_some_and(|rule| rule.members.contains(&node) && rule.members.len() <= rule.k as usize)
+    };
+    let last = view.state.duties.last_done.get(&kind);
+    let mut rejections = Vec::new();
+    let mut eligible = Vec::new();
+    for (id, member) in view.state.data_members() {
+        match ineligibility_reason(view, id, end) {
+            Some(why) => rejections.push(format!("node \"{}\" {why}", member.name)),
+            None => eligible.extend(view.fresh_report(id)),
+        }
+    }
+    let lag = |report: &NodeReport| {
+        let position = report.pg.as_ref().and_then(|pg| pg.position());
+        end.zip(position)
+            .map_or(u64::MAX, |(end, position)| end.bytes_since(position.lsn))
+    };
+    let best = eligible.into_iter().min_by_key(|report| {
+        let name = view.name(report.node);
+        (
+            // A node whose attempt failed is tried again last.
+            tried.contains(name.as_str()),
+            // Avoid a standby that every commit must wait for.
+            is_required_standby(report.node),
+            last.is_none_or(|last| last.node != name),
+            lag(report),
+            report.node,
+        )
+    });
+    if let Some(report) = best {
+        return Ok(report);
+    }
+    let others = view
+        .state
+        .data_members()
+        .filter(|(id, _)| Some(*id) != holder)
+        .count();
+    let primary_allowed = match settings.backup_from {
+        BackupSourceRule::StandbyOnly => false,
+        BackupSourceRule::PreferStandby => others == 0 || late_ms >= PRIMARY_AFTER_MS,
+        BackupSourceRule::Any => true,
+    };
+    let primary = holder
+        .filter(|_| primary_allowed && kind != JobKind::Drill)
+        .and_then(|holder| view.fresh_report(holder))
+        .filter(|report| has_repository(report) && is_healthy(report, settings));
+    primary.ok_or_else(|| {
+        if rejections.is_empty() {
+            "there is no standby".to_owned()
+        } else {
+            rejections.join("; ")
+        }
+    })
+}
+
+/// Chooses the node for a job that needs no server: any node with a repository, the primary's last.
+fn choose_repository_node<'a>(
+    view: &'a CoordinatorView<'_>,
+    kind: JobKind,
+    due: WallTime,
+) -> Result<&'a NodeReport, String> {
+    let state = &view.state;
+    let tried = |name: &str| {
+        state
+            .duties
+            .attempts_for(kind, due)
+            .any(|record| record.node == name)
+    };
+    let eligible = state
+        .data_members()
+        .filter(|(id, _)| !state.maintenance.contains(id) && !state.fenced.contains_key(id))
+        .filter_map(|(id, member)| Some((view.fresh_report(id).filter(|report| has_repository(report))?, &member.name)));
+    let best = eligible.min_by_key(|(report, name)| {
+        (
+            tried(name.as_str()),
+            state.holder == Some(report.node),
+            report.node,
+        )
+    });
+    best.map(|(report, _)| report)
+        .ok_or_else(|| "no node with a repository is reporting".to_owned())
+}
+
+/// Returns why a node cannot run a job as a standby, or `None` if it can.
+fn ineligibility_reason(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<String> {
+    let state = &view.state;
+    if state.holder == Some(node) {
+        return Some("is the primary".to_owned());
+    }
+    if state.maintenance.contains(&node) {
+        return Some("is in maintenance".to_owned());
+    }
+    if state.fenced.contains_key(&node) {
+        return Some("is fenced".to_owned());
+    }
+    let Some(report) = view.fresh_report(node) else {
+        return Some("is not reporting".to_owned());
+    };
+    if report.archive.as_ref().is_some_and(|archive| archive.lacks_key) {
+        return Some("lacks a repository's encryption key".to_owned());
+    }
+    if !has_repository(report) {
+        return Some("has no repository".to_owned());
+    }
+    if !is_healthy(report, &state.settings) {
+        return Some("has an unhealthy server or disk".to_owned());
+    }
+    let standby = match report.pg.as_ref().map(|pg| &pg.server) {
+        Some(Server::Standby(standby)) => standby,
+        _ => return Some("is not running as a standby".to_owned()),
+    };
+    if !standby
+        .receiver
+        .as_ref()
+        .is_some_and(|receiver| receiver.streaming)
+    {
+        return Some("is not streaming".to_owned());
+    }
+    let lag = end.map_or(0, |end| end.bytes_since(standby.replay));
+    let limit = state.settings.backup_lag_bytes;
+    (lag > limit).then(|| format!("is {} behind (limit: {})", Size(lag), Size(limit)))
+}
+
+fn has_repository(report: &NodeReport) -> bool {
+    report.archive.as_ref().is_some_and(|archive| !archive.lacks_key)
+}
+
+fn is_healthy(report: &NodeReport, settings: &Settings) -> bool {
+    report
+        .pg
+        .as_ref()
+        .is_some_and(|pg| pg.vitals.is_fit_for_primary(settings.disk_reserve_bytes))
+}

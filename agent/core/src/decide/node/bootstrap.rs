@@ -1,0 +1,89 @@
+//! Bootstrap on a node: before the first epoch, one node runs `initdb` or supplies its existing data directory.
+
+use super::{Decision, NodeAction, NodeView};
+use crate::cluster::Command;
+use crate::reason::Reason;
+use crate::time::WallTime;
+use crate::view::Server;
+
+pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
+    match view.state.creator {
+        Some(creator) if creator == view.me => bootstrap_here(view),
+        Some(creator) => Decision::wait(
+            "another-node-creates",
+            Reason::blocked(
+                "database-exists",
+                format!(
+                    "node \"{}\" is bootstrapping the cluster",
+                    view.state.name_of(creator)
+                ),
+                "Wait for bootstrap to finish.",
+            ),
+        ),
+        None => Decision::wait(
+            "no-creator-yet",
+            Reason::blocked(
+                "creator-chosen",
+                "the bootstrap node has not been chosen yet",
+                "Every data node in the member list must report first. Start the missing agents.",
+            ),
+        ),
+    }
+}
+
+fn report_system_id(view: &NodeView<'_>) -> Decision<NodeAction> {
+    match (view.state.system_id, view.pg.system_id()) {
+        (None, Some(system_id)) => Decision::execute(
+            "tell-the-system-id",
+            NodeAction::Propose(Command::AdoptSystem {
+                node: view.me,
+                system_id,
+                at: WallTime(0),
+            }),
+        ),
+        _ => Decision::idle("wait-for-the-first-epoch"),
+    }
+}
+
+fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
+    // The coordinator prefers a primary's data. If it chose a standby's, that standby's primary is not a member, and
+    // nothing here can fence it.
+    let streams = matches!(&view.pg.server, Server::Standby(standby) if standby.receiver.is_some());
+    if view.state.system_id.is_none() && (view.pg.external_standby || streams) {
+        let reason = Reason::blocked(
+            "primary-is-a-member",
+            "cannot bootstrap from this data directory: it is a standby, and its primary is not a cluster member",
+            "List every node in \"cluster.members\", empty each agent's \"state_dir\", and restart the \
+             agents. If the primary is permanently gone, promote this server with \"pg_ctl promote\".",
+        );
+        return Decision::wait("standby-of-an-external-primary", reason);
+    }
+    match &view.pg.server {
+        Server::NoData => match view.may_retry() {
+            Ok(()) => Decision::execute("create-the-database", NodeAction::CreateDatabase),
+            Err(at) => Decision::idle("creation-failed").recheck_at(at, "try to create the database again"),
+        },
+        // A newly started agent may not have applied the later epochs yet.
+        Server::Down if view.memory.broken => Decision::wait(
+            "data-broken",
+            Reason::blocked(
+                "data-is-whole",
+                "pg_rewind was interrupted",
+                "The node is rewound or reinitialized when it receives the current cluster state.",
+            ),
+        ),
+        Server::Down => Decision::execute("start-to-be-promoted", NodeAction::Start { conf: view.without_upstream() }),
+        Server::Standby(_) => report_system_id(view),
+        Server::Primary(_) if view.memory.keeps_running => report_system_id(view),
+        // An existing data directory that runs as a primary outside any epoch must restart as a standby, like every
+        // server.
+        Server::Primary(_) => Decision::execute(
+            "end-the-ungoverned-server",
+            NodeAction::Shutdown {
+                epoch: view.state.epoch,
+            },
+        ),
+        Server::Starting | Server::Unresponsive { .. } => Decision::idle("server-starting"),
+        Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
+    }
+}

@@ -1,0 +1,59 @@
+//! Alerts for configured behavior that is not in effect.
+
+use super::NodeView;
+use crate::reason::Reason;
+use serde::{Deserialize, Serialize};
+
+/// A configured behavior that the agent derives from the cluster state and keeps applying until it succeeds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Effect {
+    Poolers,
+    VirtualIp,
+    Passwords,
+    ForwardedPorts,
+    Hooks,
+}
+
+pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
+    let failing = view.memory.failing_effects.iter();
+    let mut reasons: Vec<Reason> = failing.map(|(effect, error)| reason(*effect, error)).collect();
+    if view.state.holder == Some(view.me) && view.state.lacks_remote_copy() {
+        reasons.push(Reason::blocked(
+            "commits-reach-another-site",
+            "\"sync_site\" is \"other\", but commits do not wait for a standby at another site",
+            "Check that each node has a \"site\" tag, and that enough remote standbys are streaming.",
+        ));
+    }
+    reasons
+}
+
+fn reason(effect: Effect, error: &str) -> Reason {
+    match effect {
+        Effect::Poolers => Reason::blocked(
+            "poolers-respond",
+            error,
+            "Start PgBouncer, or correct \"poolers.pgbouncer\" in node.toml.",
+        ),
+        Effect::VirtualIp => Reason::blocked(
+            "virtual-ip-works",
+            error,
+            "Correct the [address] section of node.toml, and restart the agent.",
+        ),
+        Effect::ForwardedPorts => Reason::blocked(
+            "ports-are-forwarded",
+            error,
+            "Give the agent CAP_NET_ADMIN and load the nft_nat module. Clients can use the new ports meanwhile.",
+        ),
+        Effect::Hooks => Reason::blocked(
+            "hooks-succeed",
+            error,
+            "Fix the program, and run it by hand. The next event or a restart of the agent clears this.",
+        ),
+        Effect::Passwords => Reason::blocked(
+            "passwords-applied",
+            error,
+            "Check the server log, and locks on \"pg_authid\". The agent keeps retrying.",
+        ),
+    }
+}

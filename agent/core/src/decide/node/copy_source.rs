@@ -1,0 +1,174 @@
+//! Chooses the source from which a node without data gets its copy. In order of increasing load on the primary: a
+//! backup from a repository with archived WAL, another standby, or the primary.
+
+use super::standby::{holder_serves, wait_for_source};
+use super::{RestorableBackup, Decision, NodeAction, NodeView};
+use crate::ids::NodeId;
+use crate::pg::Lsn;
+use crate::reason::Reason;
+use crate::units::Size;
+use crate::view::{NodeReport, Server};
+use serde::{Deserialize, Serialize};
+
+const ID: &str = "copy-spares-the-primary";
+/// The rule of the decision that waits until the repositories have been searched for a backup.
+pub const FIND_BACKUP_RULE: &str = "look-for-a-backup";
+/// This many bytes of WAL may always be replayed after a restore, however small the backup. Their cost is below the
+/// fixed cost of a copy.
+const MIN_REPLAY_BUDGET: u64 = 256 << 20;
+
+/// A source of a copy other than the last resort, the primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CopySource {
+    Repository,
+    Standby,
+}
+
+/// Decides for a node that has no data directory.
+pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
+    if let Err(at) = view.may_copy() {
+        return Decision::idle("copy-failed").recheck_at(at, "try to copy again");
+    }
+    let epoch = view.state.epoch;
+    let Some(primary) = view.upstream(holder).filter(|_| holder_serves(view)) else {
+        return wait_for_source(view, holder);
+    };
+    let backup = match from_repository(view) {
+        Ok(Some(backup)) => {
+            let detail = format!(
+                "restoring the data directory from backup \"{}\" ({}), with archived WAL from {}",
+                backup.id,
+                Size(backup.bytes),
+                backup.start
+            );
+            let backup = backup.id.clone();
+            return Decision::execute("restore-a-backup", NodeAction::Restore { backup, epoch })
+                .with_reason(Reason::passed(ID, detail));
+        }
+        Ok(None) => return Decision::idle(FIND_BACKUP_RULE),
+        Err(why) => why,
+    };
+    match from_standby(view, holder) {
+        Ok(standby) => {
+            let name = view.state.name_of(standby);
+            match view.upstream(standby) {
+                Some(from) => Decision::execute("copy-from-standby", NodeAction::Copy { from, epoch }).with_reason(
+                    Reason::passed(
+                        ID,
+                        format!("copying the data directory from standby \"{name}\": {backup}"),
+                    ),
+                ),
+                None => from_primary(
+                    view,
+                    holder,
+                    primary,
+                    &backup,
+                    "the address of the standby is unknown",
+                ),
+            }
+        }
+        Err(why) => from_primary(view, holder, primary, &backup, &why),
+    }
+}
+
+fn from_primary(
+    view: &NodeView<'_>,
+    holder: NodeId,
+    from: crate::view::Upstream,
+    backup: &str,
+    standby: &str,
+) -> Decision<NodeAction> {
+    let epoch = view.state.epoch;
+    Decision::execute("copy-from-primary", NodeAction::Copy { from, epoch }).with_reason(Reason::blocked(
+        ID,
+        format!(
+            "copying the data directory from primary \"{}\": {backup}, and {standby}",
+            view.state.name_of(holder)
+        ),
+        "No action is needed. To keep future copies off the primary, create a backup with \"pgctl \
+         backup create\".",
+    ))
+}
+
+/// Returns the backup to restore; `Ok(None)` until the repositories have been searched. The error explains why none is
+/// usable.
+fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBackup>, String> {
+    if view.memory.failed_rungs.contains(&CopySource::Repository) {
+        return Err("the last restore from a backup failed".to_owned());
+    }
+    let Some(search_result) = &view.backup else {
+        return Ok(None);
+    };
+    let backup = search_result.as_ref().ok_or("no backup is available")?;
+    let primary = view
+        .holder
+        .as_ref()
+        .and_then(|report| report.pg.as_ref())
+        .and_then(|pg| match &pg.server {
+            Server::Primary(primary) => Some(primary),
+            _ => None,
+        })
+        .ok_or("no backup can be chosen without the primary's WAL position")?;
+    let in_history = backup.timeline == primary.position.timeline
+        || primary
+            .history
+            .end_of(backup.timeline)
+            .is_some_and(|end| backup.stop <= end);
+    if !in_history {
+        return Err(format!(
+            "backup \"{}\" is not in the primary's timeline history",
+            backup.id
+        ));
+    }
+    let replay = primary.position.lsn.bytes_since(backup.start);
+    if replay > backup.bytes.max(MIN_REPLAY_BUDGET) {
+        return Err(format!(
+            "backup \"{}\" needs {} of WAL replay, more than the size of a copy",
+            backup.id,
+            Size(replay)
+        ));
+    }
+    Ok(Some(backup))
+}
+
+/// Returns the most advanced standby that streams in this epoch.
+fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, String> {
+    if view.memory.failed_rungs.contains(&CopySource::Standby) {
+        return Err("the last copy from a standby failed".to_owned());
+    }
+    let state = &view.state;
+    let eligible = view.peers.iter().filter_map(|report| {
+        let is_excluded = report.node == holder
+            || report.node == view.me
+            || state.maintenance.contains(&report.node)
+            || state.fenced.contains_key(&report.node);
+        let position = streaming_position(view, report).filter(|_| !is_excluded)?;
+        Some((position, report.node))
+    });
+    eligible.max_by_key(|(position, node)| (*position, std::cmp::Reverse(*node)))
+        .map(|(_, node)| node)
+        .ok_or_else(|| "no eligible standby is streaming".to_owned())
+}
+
+/// Returns a standby's end of WAL if it is healthy and streams in the current epoch.
+pub(super) fn streaming_position(view: &NodeView<'_>, report: &NodeReport) -> Option<Lsn> {
+    let pg = report.pg.as_ref()?;
+    let Server::Standby(standby) = &pg.server else {
+        return None;
+    };
+    let name = view
+        .state
+        .application_name(report.node, view.state.epoch, pg.data);
+    let follows = standby
+        .upstream
+        .as_ref()
+        .is_some_and(|upstream| upstream.application_name == name);
+    let streaming = standby
+        .receiver
+        .as_ref()
+        .is_some_and(|receiver| receiver.streaming);
+    let is_healthy = pg.vitals.is_fit_for_primary(view.state.settings.disk_reserve_bytes);
+    let on_timeline = standby.position.timeline == view.state.timeline;
+    (follows && streaming && is_healthy && on_timeline).then_some(standby.position.lsn)
+}

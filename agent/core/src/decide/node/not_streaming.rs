@@ -1,0 +1,223 @@
+//! Maps the diagnosis of a standby that does not stream to a remedy.
+//!
+//! A standby is reinitialized only if the WAL that it needs no longer exists anywhere. A diverged one is rewound, and
+//! one with outdated binaries or settings is restarted. For every other cause the data is intact, so the agent waits
+//! and reports the cause with a hint.
+
+use super::NodeView;
+use crate::ids::NodeId;
+use crate::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis, UpstreamSlotState};
+use crate::reason::Reason;
+
+/// The remedy for a standby that does not stream, least disruptive first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Remedy {
+    /// The cause must go away, automatically or through an operator.
+    Wait(Reason),
+    /// The server must be restarted.
+    Restart(Reason),
+    /// No source has the required WAL.
+    Reinitialize(Reason),
+}
+
+impl Remedy {
+    pub(super) fn reason(self) -> Reason {
+        match self {
+            Remedy::Wait(reason) | Remedy::Restart(reason) | Remedy::Reinitialize(reason) => reason,
+        }
+    }
+}
+
+/// Returns the remedy for the diagnosed cause; `None` while no cause is known.
+pub(super) fn remedy(view: &NodeView<'_>, holder: NodeId) -> Option<Remedy> {
+    let theirs = view.holder.as_ref().and_then(|report| report.pg.as_ref());
+    let theirs = theirs.map(|pg| pg.version_num);
+    remedy_for_upstream(view, &view.state.name_of(holder), theirs)
+}
+
+/// Like `remedy`, for an upstream called `name` with the version `theirs`.
+pub(super) fn remedy_for_upstream(view: &NodeView<'_>, name: &str, theirs: Option<u32>) -> Option<Remedy> {
+    let diagnosis = view.pg.not_streaming.as_ref()?;
+    if let Some(remedy) = insufficient_settings(diagnosis) {
+        return Some(remedy);
+    }
+    if let Some(reason) = replay_blocker(diagnosis) {
+        return Some(Remedy::Wait(reason));
+    }
+    if let Some(remedy) = version_mismatch(view, name, theirs) {
+        return Some(remedy);
+    }
+    match diagnosis.answer.as_ref()? {
+        UpstreamAnswer::Streams => Some(local_cause(view, diagnosis, name)),
+        answer => remedy_for_answer(answer, name),
+    }
+}
+
+/// Detects settings that are lower than the primary's. They pause replay whether or not the standby streams.
+pub(super) fn insufficient_settings(diagnosis: &StreamingDiagnosis) -> Option<Remedy> {
+    let reason = || {
+        Reason::blocked(
+            "settings-suffice-for-replay",
+            format!(
+                "WAL replay is blocked by insufficient parameter settings: {}",
+                diagnosis.too_low.join(", ")
+            ),
+            "No action is needed. The standby restarts with the primary's values.",
+        )
+    };
+    (!diagnosis.too_low.is_empty()).then(|| Remedy::Restart(reason()))
+}
+
+/// Detects blocked replay. A standby requests more WAL only after it has replayed its local WAL.
+fn replay_blocker(found: &StreamingDiagnosis) -> Option<Reason> {
+    let event = found.replay_waits.as_deref()?;
+    let (why, next) = match event {
+        "RecoveryApplyDelay" => (
+            "WAL replay is delayed by \"recovery_min_apply_delay\"",
+            "Wait for replay to finish. To stream immediately, set the delay to 0 under \
+             \"postgres.parameters\" in node.toml.",
+        ),
+        "RecoveryPause" => (
+            "WAL replay is paused",
+            "Run \"SELECT pg_wal_replay_resume()\" on this node.",
+        ),
+        "BufferPin" | "relation" | "transactionid" => (
+            "WAL replay is blocked by a query on this standby",
+            "Wait for the query to finish or for \"max_standby_streaming_delay\" to expire.",
+        ),
+        event if event.starts_with("RecoveryConflict") => (
+            "WAL replay is blocked by a query on this standby",
+            "Wait for the query to finish or for \"max_standby_streaming_delay\" to expire.",
+        ),
+        _ => return None,
+    };
+    let found = format!("{why}; streaming starts only after local WAL is replayed");
+    Some(Reason::blocked("replay-goes-on", found, next))
+}
+
+fn version_mismatch(view: &NodeView<'_>, name: &str, theirs: Option<u32>) -> Option<Remedy> {
+    let theirs = theirs? / 10_000;
+    let ours = view.pg.version_num / 10_000;
+    // A version of 0 is unknown.
+    (theirs != ours && theirs > 0 && ours > 0).then(|| {
+        Remedy::Wait(Reason::blocked(
+            "versions-match",
+            format!("this server runs PostgreSQL {ours}, but upstream \"{name}\" runs PostgreSQL {theirs}"),
+            "Streaming replication requires the same major version. Give this node binaries and data of \
+             the primary's version.",
+        ))
+    })
+}
+
+fn remedy_for_answer(answer: &UpstreamAnswer, name: &str) -> Option<Remedy> {
+    let remedy = match answer {
+        UpstreamAnswer::Unreachable { why } => Remedy::Wait(Reason::blocked(
+            "primary-is-reached",
+            format!("could not connect to upstream \"{name}\": {why}"),
+            "Check name resolution, the network and firewalls between the nodes, and \
+             \"listen_addresses\" on the primary.",
+        )),
+        UpstreamAnswer::Refused { sqlstate, why } => Remedy::Wait(rejection_reason(sqlstate, why, name)),
+        UpstreamAnswer::Foreign { system_id } => Remedy::Wait(Reason::blocked(
+            "primary-is-of-this-cluster",
+            format!(
+                "the server at the address of upstream \"{name}\" belongs to a different database \
+                 cluster (system identifier {system_id})"
+            ),
+            "Correct \"postgres.advertise\" on that node, or the address that its host name resolves to.",
+        )),
+        UpstreamAnswer::WalRemoved {
+            file,
+            elsewhere: Some(false),
+        } => Remedy::Reinitialize(Reason::blocked(
+            "wal-is-to-be-had",
+            format!(
+                "upstream \"{name}\" has removed required WAL segment \"{file}\", and no other source has it"
+            ),
+            "No action is needed. The standby is reinitialized, and the old data directory is set aside.",
+        )),
+        UpstreamAnswer::WalRemoved { file, elsewhere } => Remedy::Wait(Reason::blocked(
+            "wal-is-to-be-had",
+            format!("upstream \"{name}\" has removed required WAL segment \"{file}\""),
+            if elsewhere.is_some() {
+                "No action is needed. The segment is restored from the archive."
+            } else {
+                "Fix the archive (see \"pgctl repo\") or \"restore_command\". If the WAL is permanently \
+                 lost, reinitialize the standby: stop the agent and PostgreSQL, move the data directory \
+                 away, and start the agent."
+            },
+        )),
+        UpstreamAnswer::Unwilling { sqlstate, why } => Remedy::Wait(Reason::blocked(
+            "standby-streams",
+            format!("could not start streaming from upstream \"{name}\": {why} (SQLSTATE {sqlstate})"),
+            "Check the logs of both servers.",
+        )),
+        // The caller has already handled divergence.
+        UpstreamAnswer::Left { .. } | UpstreamAnswer::Streams | UpstreamAnswer::Other => return None,
+    };
+    Some(remedy)
+}
+
+fn rejection_reason(sqlstate: &str, why: &str, name: &str) -> Reason {
+    match sqlstate {
+        // too_many_connections, and configuration_limit_exceeded
+        "53300" | "53400" => Reason::blocked(
+            "primary-has-room",
+            format!("upstream \"{name}\" has no free connection for a standby: {why}"),
+            "On that server, terminate unneeded WAL senders (see pg_stat_replication), or increase \
+             \"max_wal_senders\" or \"max_connections\".",
+        ),
+        // cannot_connect_now
+        "57P03" => Reason::blocked(
+            "primary-is-reached",
+            format!("upstream \"{name}\" is not accepting connections: {why}"),
+            "Wait for that server to start.",
+        ),
+        _ => Reason::blocked(
+            "primary-admits-standby",
+            format!("upstream \"{name}\" rejected the replication connection: {why} (SQLSTATE {sqlstate})"),
+            "The replication role or pgctl's entries in the primary's pg_hba.conf may have been \
+             changed. Restart the primary's agent to repair both. PostgreSQL keeps running.",
+        ),
+    }
+}
+
+/// Finds the cause if the upstream is able to stream: it is then in this standby or in its slot.
+fn local_cause(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, name: &str) -> Remedy {
+    if let Some(outdated) = diagnosis.outdated {
+        let version = |number: u32| format!("{}.{}", number / 10_000, number % 10_000);
+        return Remedy::Restart(Reason::blocked(
+            "server-runs-its-programs",
+            format!(
+                "the server runs PostgreSQL {}, but the installed binaries are {}: the WAL receiver \
+                 library may fail to load",
+                version(outdated.runs),
+                version(outdated.installed)
+            ),
+            "No action is needed. The agent restarts PostgreSQL.",
+        ));
+    }
+    let slot = view.conf.as_ref().and_then(|conf| conf.slot.clone());
+    let slot = slot.unwrap_or_else(|| view.state.slot_name(view.me));
+    let slot_problem = match diagnosis.slot {
+        Some(UpstreamSlotState::Missing) => Some("does not exist"),
+        Some(UpstreamSlotState::Lost) => Some("has lost required WAL"),
+        Some(UpstreamSlotState::Active) => Some("is in use by another connection"),
+        Some(UpstreamSlotState::Free | UpstreamSlotState::Other) | None => None,
+    };
+    Remedy::Wait(match slot_problem {
+        Some(problem) => Reason::blocked(
+            "slot-is-ready",
+            format!("replication slot \"{slot}\" on upstream \"{name}\" {problem}"),
+            "The upstream's agent recreates a member's slot within seconds. Create any other slot with \
+             pg_create_physical_replication_slot(). If the slot is in use, find the process in \
+             pg_replication_slots.",
+        ),
+        None => Reason::blocked(
+            "standby-streams",
+            format!("upstream \"{name}\" is ready to stream, but this standby has not requested WAL"),
+            "Streaming starts automatically after local WAL is replayed. If it does not, check the \
+             standby's server log.",
+        ),
+    })
+}

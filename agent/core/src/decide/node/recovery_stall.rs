@@ -1,0 +1,45 @@
+//! Detects a server that stays in startup without progress, because it lacks the WAL to become consistent.
+
+use crate::pg::{ControlFile, ControlState};
+use crate::time::MonoTime;
+use crate::view::{PgObservation, Server};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+pub(super) const STALLED_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct RecoveryStallDetector {
+    /// The control file of a starting server, and since when it has been unchanged.
+    unchanged: Option<(ControlFile, MonoTime)>,
+    /// The server has stalled, and has not accepted connections since.
+    has_stalled: bool,
+}
+
+impl RecoveryStallDetector {
+    /// Updates the state. Call it with each observation.
+    pub fn track(&mut self, pg: &PgObservation, now: MonoTime) {
+        // Only in archive recovery is no page ahead of the minimum recovery point.
+        let control = pg.control.filter(|it| {
+            pg.server == Server::Starting
+                && it.state == ControlState::InArchiveRecovery
+                && it.min_recovery.0 > 0
+        });
+        let earlier = self.unchanged.filter(|(before, _)| Some(*before) == control);
+        self.unchanged = earlier.or(control.map(|it| (it, now)));
+        let is_over = matches!(
+            pg.server,
+            Server::Standby(_) | Server::Primary(_) | Server::NoData
+        );
+        self.has_stalled = !is_over && (self.has_stalled || self.is_stalled(now));
+    }
+
+    pub(super) fn is_stalled(&self, now: MonoTime) -> bool {
+        self.unchanged
+            .is_some_and(|(_, since)| now.since(since) > STALLED_AFTER)
+    }
+
+    pub(super) fn has_stalled(&self) -> bool {
+        self.has_stalled
+    }
+}

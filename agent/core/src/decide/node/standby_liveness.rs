@@ -1,0 +1,79 @@
+//! The primary's record of when each standby last confirmed WAL. It affects only when the synchronous set changes; the
+//! protocol in [`super::sync`] is safe at any time.
+
+use super::NodeMemory;
+use crate::cluster::{ClusterState, SyncSite};
+use crate::ids::NodeId;
+use crate::pg::Lsn;
+use crate::time::MonoTime;
+use crate::view::{ClusterView, PrimaryView};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Longer than the intervals between two observations and between two reports.
+const MIN_SILENCE: Duration = Duration::from_millis(750);
+/// Allowance for the round trip of a lease renewal.
+const ROUND_TRIP: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct StandbyLiveness {
+    observed_at: Option<MonoTime>,
+    /// Each standby's flush position, and when it last advanced or had nothing to confirm.
+    confirmed: BTreeMap<NodeId, (Lsn, MonoTime)>,
+    /// Nodes whose connection is still open, although neither their server nor their agent responds.
+    pub silent: BTreeSet<NodeId>,
+}
+
+impl NodeMemory {
+    /// Updates `presence` and `absent_since` from an observation of the primary.
+    pub fn track_standbys(
+        &mut self,
+        state: &ClusterState,
+        primary: &PrimaryView,
+        reports: &ClusterView,
+        lease_left: Duration,
+        now: MonoTime,
+    ) {
+        let timing = state.settings.timing;
+        let limit = (timing.lease() / 2).max(MIN_SILENCE);
+        let presence = &mut self.presence;
+        let mut previous = std::mem::take(&mut presence.confirmed);
+        // Silence proves nothing about a standby while this server is unresponsive or cut off from the majority.
+        let was_unresponsive = presence
+            .observed_at
+            .replace(now)
+            .is_none_or(|at| now.since(at) >= limit);
+        let is_cut_off = lease_left + timing.renew() * 5 / 4 + ROUND_TRIP < timing.lease();
+        // A short outage between sites must not end the replication to another site.
+        if was_unresponsive || is_cut_off || state.settings.sync_site == SyncSite::Other {
+            previous.clear();
+        }
+        presence.silent.clear();
+        for (node, _) in state.data_members() {
+            let streaming = primary.standbys.iter().filter(|standby| standby.streaming);
+            let connections = streaming.filter(|standby| state.parse_application_name(node, &standby.application_name).is_some());
+            let Some(flush) = connections.map(|standby| standby.flush).max() else {
+                continue;
+            };
+            let at = match previous.get(&node) {
+                Some((known, at)) if *known == flush && flush < primary.position.lsn => *at,
+                _ => now,
+            };
+            presence.confirmed.insert(node, (flush, at));
+            if now.since(at) >= limit && reports.fresh(node, now, limit).is_none() {
+                presence.silent.insert(node);
+            }
+        }
+        let present = &state.members_streaming(&primary.standbys) - &presence.silent;
+        let absent = state
+            .sync_rule()
+            .map(|rule| &rule.members - &present)
+            .unwrap_or_default();
+        self.absent_since.retain(|node, _| absent.contains(node));
+        for node in absent {
+            let since = previous.get(&node).map_or(now, |(_, at)| *at);
+            self.absent_since.entry(node).or_insert(since);
+        }
+    }
+}

@@ -1,0 +1,299 @@
+//! Rules for a server that is running but unhealthy.
+//!
+//! * **Hung server or stalled disk**: the server is fenced only on evidence that it serves no client, and only if
+//!   another node can take over. Anything less raises an alert.
+//! * **Full WAL volume**: the primary switches over to a node with free space. If there is none, it stays.
+//! * **Exhausted connections**: this is load, not failure, so it is only reported.
+//! * **Crash loop**: the lease is released, and restarts are delayed.
+//!
+//! The agent takes no action while the cluster is paused or the node is in maintenance, because an operator may be
+//! working on the server.
+
+use super::successor::successor;
+use super::{Decision, NodeAction, NodeView};
+use crate::cluster::{Command, Switchover, SwitchoverPhase};
+use crate::ids::RequestId;
+use crate::reason::Reason;
+use crate::time::WallTime;
+use crate::units::Size;
+use crate::view::Server;
+use crate::probe_results::{CRASH_LOOP_THRESHOLD, CRASH_WINDOW_MS, ProbeResults};
+use std::time::Duration;
+
+/// The checks whose failure is a health problem of the node.
+pub const HEALTH_CHECKS: [&str; 12] = [
+    "server-works",
+    "disk-takes-writes",
+    "disk-has-room",
+    "connections-are-free",
+    "server-stays-up",
+    "settings-take-effect",
+    "poolers-respond",
+    "virtual-ip-works",
+    "ports-are-forwarded",
+    "passwords-applied",
+    "hooks-succeed",
+    "commits-reach-another-site",
+];
+/// The delay before restarting a crash-looping server. It doubles with each further crash.
+const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(5);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
+/// The interval after which a failed switchover is attempted again.
+const SWITCHOVER_RETRY_MS: u64 = 60_000;
+
+/// Decides whether the lease holder must fence its server although agent and server are running.
+///
+/// Apart from the probe results, it uses no input that a hung disk or a busy node loop could make stale, so it can be
+/// called concurrently with that loop.
+#[must_use]
+pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    if !serves_under_lease(view) || view.lease.just_resumed || no_action_hint(view).is_some() {
+        return None;
+    }
+    let epoch = view.state.epoch;
+    if let Some((path, why)) = stalled_disk(view)
+        && successor(view).is_ok()
+    {
+        return Some(Decision::execute(
+            "disk-stalls",
+            NodeAction::Fence {
+                epoch,
+                why: format!("the disk of \"{path}\" {why}"),
+            },
+        ));
+    }
+    if !is_waiting_for_disk(&view.pg.vitals)
+        && view.pg.vitals.unavailable_ms() >= view.state.settings.hang_after_ms
+        && successor(view).is_ok()
+    {
+        let (probe_name, probe) = view.pg.vitals.slowest();
+        return Some(Decision::execute(
+            "server-hangs",
+            NodeAction::Fence {
+                epoch,
+                why: format!(
+                    "the health probe for {probe_name} has had no answer for {}: {}",
+                    seconds(probe.silent_ms),
+                    probe.why
+                ),
+            },
+        ));
+    }
+    None
+}
+
+/// Proposes a switchover if the WAL volume is full, before the server crashes.
+pub(super) fn switch_over_if_disk_full(view: &NodeView<'_>) -> Option<NodeAction> {
+    let reserve = view.state.settings.disk_reserve_bytes;
+    let full = view.pg.vitals.wal_disk()?.is_full(reserve);
+    let change_pending = view.state.switchover.is_some() || view.state.failover_order.is_some();
+    if !full || change_pending || no_action_hint(view).is_some() {
+        return None;
+    }
+    // Attempts within one minute share a request ID, so that a failed one is not repeated immediately.
+    let attempt = view.now.0 / SWITCHOVER_RETRY_MS;
+    let request = RequestId(format!(
+        "{}-{}-e{}-{attempt}",
+        Switchover::DISK_FULL,
+        view.me,
+        view.state.epoch
+    ));
+    if view.state.requests.iter().any(|(known, _)| *known == request) {
+        return None;
+    }
+    Some(NodeAction::Propose(Command::StartSwitchover {
+        request,
+        to: successor(view).ok()?,
+        at: WallTime(0),
+    }))
+}
+
+/// Returns the remaining delay before a crash-looping server may be started; `None` if it may be started now.
+pub(super) fn restart_delay(probes: &ProbeResults) -> Option<Duration> {
+    let ago = Duration::from_millis(probes.crashed_ms_ago?);
+    let extra_crashes = probes.crashes.checked_sub(CRASH_LOOP_THRESHOLD)?;
+    let pause = INITIAL_RESTART_DELAY.saturating_mul(1 << extra_crashes.min(8)).min(MAX_RESTART_DELAY);
+    pause.checked_sub(ago).filter(|left| !left.is_zero())
+}
+
+/// Returns whether a probe has been unanswered for `hang_after_ms`.
+pub(super) fn is_hung(view: &NodeView<'_>) -> bool {
+    let (_, probe) = view.pg.vitals.slowest();
+    probe.silent_ms >= view.state.settings.hang_after_ms
+}
+
+/// Returns whether a disk probe is late. A restart does not help a server that is waiting for its disk.
+fn is_waiting_for_disk(probes: &ProbeResults) -> bool {
+    probes.slowest_disk().is_some_and(|disk| disk.pulse.is_late())
+}
+
+/// Returns the path of a stalled disk and a description of the stall, if any.
+fn stalled_disk(view: &NodeView<'_>) -> Option<(String, String)> {
+    let probes = &view.pg.vitals;
+    let disk = probes.disks.iter().max_by_key(|disk| probes.stalled_ms(disk))?;
+    (probes.stalled_ms(disk) >= view.state.settings.io_stall_after_ms).then(|| {
+        let silent = seconds(disk.pulse.silent_ms);
+        (
+            disk.path.clone(),
+            format!("has not completed a write for {silent}: {}", disk.pulse.why),
+        )
+    })
+}
+
+fn serves_under_lease(view: &NodeView<'_>) -> bool {
+    let epoch = view.state.epoch;
+    let stopping = view
+        .state
+        .switchover
+        .as_ref()
+        .is_some_and(|running| running.from == view.me && running.phase == SwitchoverPhase::Stopping);
+    view.state.holder == Some(view.me)
+        && view.lease.valid
+        && view.lease.epoch == epoch
+        && view.lease.fenced < epoch
+        && !stopping
+        && matches!(view.pg.server, Server::Primary(_) | Server::Unresponsive { .. })
+}
+
+/// Returns a hint if a pause or maintenance keeps the agent from acting on a health problem.
+fn no_action_hint(view: &NodeView<'_>) -> Option<&'static str> {
+    if view.state.pause.is_some() {
+        Some("The agent takes no action while the cluster is paused. Run \"pgctl resume\".")
+    } else if view.state.maintenance.contains(&view.me) {
+        Some(
+            "The agent takes no action while the node is in maintenance. Run \"pgctl member maintenance \
+             NODE off\".",
+        )
+    } else {
+        None
+    }
+}
+
+/// Returns a failed check for each health problem of this node's server and disks.
+pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
+    let probes = &view.pg.vitals;
+    let is_holder = view.state.holder == Some(view.me);
+    let mut reasons = Vec::new();
+    let (probe_name, probe) = probes.slowest();
+    if probe.is_late() {
+        let detail = format!(
+            "the health probe for {probe_name} has had no answer for {}: {}",
+            seconds(probe.silent_ms),
+            probe.why
+        );
+        let hint = match (no_action_hint(view), is_holder) {
+            (Some(why), _) => why.to_owned(),
+            (None, true) if is_waiting_for_disk(probes) => {
+                "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
+            }
+            (None, true) => format!(
+                "Check the load, pg_hba.conf and locks on system catalogs. {}",
+                match successor(view) {
+                    Ok(to) => format!(
+                        "Node \"{}\" takes over only if PostgreSQL serves no one for {}.",
+                        view.state.name_of(to),
+                        seconds(view.state.settings.hang_after_ms)
+                    ),
+                    Err(why) => format!("No node can take over, because {why}."),
+                }
+            ),
+            (None, false) => {
+                "Check for a stopped process, exhausted memory or a stalled disk, then restart PostgreSQL."
+                    .to_owned()
+            }
+        };
+        reasons.push(Reason::blocked("server-works", detail, hint));
+    }
+    for disk in probes.disks.iter().filter(|disk| disk.pulse.is_late()) {
+        let detail = format!(
+            "the disk of \"{}\" ({}) has not completed a write for {}: {}",
+            disk.path,
+            disk.purpose(),
+            seconds(disk.pulse.silent_ms),
+            disk.pulse.why
+        );
+        let hint = match (no_action_hint(view), is_holder) {
+            (Some(why), _) => why.to_owned(),
+            (None, true) => match successor(view) {
+                Ok(to) => format!(
+                    "If the stall lasts {}, node \"{}\" takes over.",
+                    seconds(view.state.settings.io_stall_after_ms),
+                    view.state.name_of(to)
+                ),
+                Err(why) => format!("Check the disk. Failover is not possible, because {why}."),
+            },
+            (None, false) => "Check the kernel log for the cause of the stall, and fix the disk.".to_owned(),
+        };
+        reasons.push(Reason::blocked("disk-takes-writes", detail, hint));
+    }
+    reasons.extend(full_disk_reasons(view, is_holder));
+    if let Some(connections) = probes
+        .connections
+        .filter(|connections| connections.are_exhausted())
+    {
+        reasons.push(Reason::blocked(
+            "connections-are-free",
+            format!(
+                "{} of {} connections are in use",
+                connections.used, connections.limit
+            ),
+            "PostgreSQL keeps running, and the agent takes no action. Terminate idle sessions, use a \
+             connection pooler, or increase \"max_connections\".",
+        ));
+    }
+    if probes.is_crash_looping() {
+        reasons.push(Reason::blocked(
+            "server-stays-up",
+            format!(
+                "PostgreSQL exited shortly after startup {} times within {}",
+                probes.crashes,
+                seconds(CRASH_WINDOW_MS)
+            ),
+            "Fix the error shown in the server log. The agent restarts PostgreSQL after a delay.",
+        ));
+    }
+    if !view.pg.without_effect.is_empty() {
+        reasons.push(Reason::blocked(
+            "settings-take-effect",
+            format!("settings have no effect: {}", view.pg.without_effect.join("; ")),
+            "Correct or remove each setting where it is defined. Changes to \"postgres.parameters\" in \
+             node.toml require an agent restart.",
+        ));
+    }
+    reasons
+}
+
+fn full_disk_reasons(view: &NodeView<'_>, is_holder: bool) -> Vec<Reason> {
+    let reserve = view.state.settings.disk_reserve_bytes;
+    let full = view.pg.vitals.disks.iter().filter(|disk| disk.is_full(reserve));
+    full.map(|disk| {
+        let detail = format!(
+            "the volume of \"{}\" ({}) has {} free of {}, below the reserve of {}{}",
+            disk.path,
+            disk.purpose(),
+            Size(disk.free_bytes.unwrap_or_default()),
+            Size(disk.total_bytes),
+            Size(disk.full_threshold(reserve)),
+            if disk.ballast_bytes == 0 {
+                "; no ballast file is left"
+            } else {
+                ""
+            }
+        );
+        let free = "Free disk space: drop or move data, and check for replication slots that \
+                    retain WAL and for archiving failures.";
+        let hint = match (disk.wal && is_holder, no_action_hint(view)) {
+            (true, None) => match successor(view) {
+                Ok(to) => format!("Node \"{}\" takes over. {free}", view.state.name_of(to)),
+                Err(why) => format!("The primary role cannot move, because {why}. {free}"),
+            },
+            _ => free.to_owned(),
+        };
+        Reason::blocked("disk-has-room", detail, hint)
+    })
+    .collect()
+}
+
+fn seconds(ms: u64) -> String {
+    format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
+}

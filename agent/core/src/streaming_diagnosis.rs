@@ -1,0 +1,83 @@
+//! Diagnosis of a standby that has an upstream but does not stream from it.
+//!
+//! PostgreSQL reports the cause only in its log, in localized text. The agent therefore sends the upstream the same
+//! requests as the WAL receiver does, so that decisions can rely on error codes instead of messages.
+
+use crate::pg::{Lsn, Position, SystemId};
+use serde::{Deserialize, Serialize};
+
+/// The results of the diagnosis. A field is empty while its value is unknown.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamingDiagnosis {
+    /// The wait event of the startup process.
+    #[serde(default)]
+    pub replay_waits: Option<String>,
+    /// Settings that are lower than on the primary. Replay is paused until the server restarts with higher values.
+    #[serde(default)]
+    pub too_low: Vec<String>,
+    /// Set if the running server has a different minor version than the installed binaries.
+    #[serde(default)]
+    pub outdated: Option<OutdatedBinaries>,
+    /// The upstream's response to a replication request.
+    #[serde(default)]
+    pub answer: Option<UpstreamAnswer>,
+    /// The state of this server's replication slot on the upstream.
+    #[serde(default)]
+    pub slot: Option<UpstreamSlotState>,
+    /// The replay progress of a server that does not accept connections yet.
+    #[serde(default)]
+    pub replays: Option<ReplayProgress>,
+}
+
+/// The running and the installed version, in the format of `server_version_num`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutdatedBinaries {
+    pub runs: u32,
+    pub installed: u32,
+}
+
+/// Replay progress, taken from the title of the startup process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplayProgress {
+    /// The start of the segment being replayed.
+    pub segment: Position,
+    pub unmoved_ms: u64,
+}
+
+/// The upstream's response to a request for WAL starting at the standby's end of WAL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "is", rename_all = "kebab-case")]
+pub enum UpstreamAnswer {
+    /// No server responded at the upstream's address.
+    Unreachable { why: String },
+    /// The upstream rejected the replication connection.
+    Refused { sqlstate: String, why: String },
+    /// The upstream belongs to a different database cluster.
+    Foreign { system_id: SystemId },
+    /// The upstream has removed the requested WAL. `elsewhere` is whether another node or a repository can supply it.
+    WalRemoved { file: String, elsewhere: Option<bool> },
+    /// The upstream refused to stream from that position for another reason.
+    Unwilling { sqlstate: String, why: String },
+    /// The upstream's history forks from the standby's timeline at `at`, before the standby's end of WAL. `at` is zero
+    /// if the history does not include that timeline.
+    Left { at: Lsn },
+    /// The upstream is able to stream.
+    Streams,
+    /// A variant added by a newer agent.
+    #[serde(other)]
+    Other,
+}
+
+/// The state of a replication slot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "is", rename_all = "kebab-case")]
+pub enum UpstreamSlotState {
+    Free,
+    Missing,
+    /// A connection is using the slot.
+    Active,
+    /// The slot was invalidated because its WAL was removed.
+    Lost,
+    #[serde(other)]
+    Other,
+}

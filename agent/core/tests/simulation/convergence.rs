@@ -1,0 +1,151 @@
+//! The end of a run: after the last fault, the cluster must converge to a healthy state.
+
+use crate::clock::{MS, Time};
+use crate::event::Event;
+use crate::final_check::FinalCheck;
+use crate::faults::FaultEvent;
+use crate::postgres::RunState;
+use crate::raft::{id, index};
+use crate::world::World;
+use agent_core::cluster::{Command, RestartCommand, SyncMode, SyncSite};
+use agent_core::time::WallTime;
+
+/// How long the operator waits before intervening, for example by accepting data loss.
+const OPERATOR_DELAY: Time = 20_000 * MS;
+
+impl World {
+    /// Ends all faults. From here on, the cluster must recover automatically.
+    pub fn heal_all(&mut self) {
+        self.trace(|| "--- healed".to_owned());
+        self.healed = true;
+        self.misrouted_until = 0;
+        self.net.heal();
+        self.net.resolve_all();
+        self.pending_holder_crash = None;
+        // Time limits for work that a fault has delayed start now.
+        let now = self.now;
+        for node in 0..self.nodes.len() {
+            self.thaw(node);
+            let it = &mut self.nodes[node];
+            it.slow_until = 0;
+            it.lag_until = it.lag_until.min(now);
+            it.server.hung_until = it.server.hung_until.min(now);
+            it.starved_until = 0;
+            it.unkillable_until = it.unkillable_until.min(now);
+            self.upgrade(node);
+            if self.nodes[node].agent.is_none() {
+                self.start_agent(node);
+            }
+        }
+    }
+
+    pub fn check_convergence(&mut self) {
+        self.after(200 * MS, Event::CheckConvergence);
+        if matches!(self.final_check, FinalCheck::Running { .. }) {
+            return;
+        }
+        self.finish_voter_change();
+        if self.raft.newest().pause.is_some() {
+            self.on_fault_event(FaultEvent::Resume);
+        }
+        for node in self.raft.newest().maintenance.clone() {
+            self.on_fault_event(FaultEvent::MaintenanceOff { node: index(node) });
+        }
+        if !self.convergence_blocker().is_empty() {
+            self.checks.commits_at_convergence = None;
+            self.override_tags();
+            self.accept_loss_if_stuck();
+            return;
+        }
+        if self.acknowledges_commits() && !self.begin_final_check() {
+            self.done = true;
+        }
+    }
+
+    /// The cluster waits for an operator if only nodes that their tags exclude could take over. The operator follows the
+    /// hints in `pgctl explain`.
+    fn override_tags(&mut self) {
+        let state = self.raft.newest().clone();
+        let Some(holder) = state
+            .holder
+            .map(index)
+            .filter(|_| self.mutant.is_none() && self.now > self.plan.faults_until + OPERATOR_DELAY)
+        else {
+            return;
+        };
+        let ineligible = self.ineligible_nodes();
+        // A node that could not replay the WAL of its grant is not promoted again.
+        let position = self.usable_data(holder).map(|data| self.wal.position(data.position));
+        let damaged = (position < state.granted_at).then_some(holder);
+        let excluded: Vec<usize> = ineligible.iter().copied().chain(damaged).collect();
+        if self.nodes[holder].server.run != RunState::Primary && !self.can_recover_without(&excluded) {
+            for node in ineligible {
+                self.coverage
+                    .count("an operator had to make a node eligible for promotion");
+                self.make_eligible(node);
+            }
+            return;
+        }
+        let synchronous = |node: usize| {
+            state.settings.sync_mode == SyncMode::Async
+                || state
+                    .sync_rule()
+                    .is_some_and(|rule| rule.members.contains(&id(node)))
+                || (state.settings.sync_site == SyncSite::Other && state.may_be_synchronous(id(node)))
+        };
+        let has_target = (0..self.plan.data_nodes())
+            .any(|node| node != holder && !ineligible.contains(&node) && synchronous(node));
+        let hands_over = state
+            .restart
+            .as_ref()
+            .is_some_and(|order| !order.in_place && order.turn == Some(id(holder)));
+        if hands_over && !has_target {
+            self.coverage
+                .count("an operator canceled a restart that had no switchover target");
+            let command = Command::Restart {
+                request: Some(self.next_request_id()),
+                act: RestartCommand::End {
+                    why: "canceled".to_owned(),
+                },
+                at: self.wall(),
+            };
+            self.submit_as_operator(command);
+        }
+    }
+
+    /// If the remaining disks may lack acknowledged commits, the promotion gate correctly stays blocked, and the
+    /// operator accepts the loss. In all other cases the cluster must recover unaided.
+    fn accept_loss_if_stuck(&mut self) {
+        let state = self.raft.newest().clone();
+        let serves = |holder: usize| self.nodes[holder].server.run == RunState::Primary;
+        if state.holder.is_none_or(|holder| serves(index(holder)))
+            || state.failover_order.is_some()
+            || self.can_recover_without(&[])
+        {
+            self.operator_needed_since = None;
+            return;
+        }
+        let since = *self.operator_needed_since.get_or_insert(self.now);
+        if self.now - since < OPERATOR_DELAY {
+            return;
+        }
+        self.operator_needed_since = None;
+        let usable = |node: &usize| Some((self.wal.position(self.usable_data(*node)?.position), *node));
+        // A failover to the current lease holder is rejected, even if it has the most advanced remaining data.
+        let others = (0..self.nodes.len()).filter(|node| state.holder != Some(id(*node)));
+        let Some((_, to)) = others.filter_map(|node| usable(&node)).max() else {
+            self.coverage
+                .count("nothing was left but an older copy on the holder");
+            self.done = true;
+            return;
+        };
+        self.coverage.count("an operator had to accept a loss");
+        let request = self.next_request_id();
+        self.submit_as_operator(Command::OrderFailover {
+            request,
+            to: id(to),
+            accept_data_loss: true,
+            at: WallTime(0),
+        });
+    }
+}

@@ -1,0 +1,136 @@
+//! Simulates a manual `pg_promote()` on a standby, which bypasses the agents.
+
+use crate::checks::manual_promotion_kill_timeout;
+use crate::clock::{MS, Time};
+use crate::event::Event;
+use crate::faults::FaultEvent;
+use crate::postgres::{Data, RunState, Step};
+use crate::raft::id;
+use crate::replay::Backlog;
+use crate::wal::WalPoint;
+use crate::world::World;
+use agent_core::ids::Epoch;
+use agent_core::pg::ControlState;
+
+const RECORD_BYTES: u64 = 100;
+
+impl World {
+    /// Schedules the manual promotion of a random standby. Sometimes the standby lags far behind, or its agent is down.
+    pub fn schedule_manual_promotion(&mut self, soon: Time) {
+        let state = self.raft.newest().clone();
+        let standbys: Vec<usize> = (0..self.nodes.len())
+            .filter(|node| state.holder != Some(id(*node)))
+            .filter(|node| self.nodes[*node].server.run == RunState::Standby)
+            .collect();
+        if standbys.is_empty() || !self.may_lose_data() {
+            return;
+        }
+        let node = *self.rng.pick(&standbys);
+        if !self.can_recover_without(&[node]) {
+            return;
+        }
+        if self.rng.chance(400) {
+            self.crash_agent(node, soon.max(500 * MS) * 2);
+        }
+        let mut delay = self.rng.between(15, 160) * MS;
+        if self.rng.chance(400) {
+            self.nodes[node].starved_until = self.now + soon;
+            delay += soon;
+        }
+        self.after(delay, Event::Fault(FaultEvent::PromoteManually { node }));
+    }
+
+    pub fn promote_manually(&mut self, node: usize) {
+        let server = &self.nodes[node].server;
+        let (RunState::Standby, Some(data)) = (server.run, server.data) else {
+            return;
+        };
+        // Promoting the current lease holder would be equivalent to its agent's own promotion.
+        if self.raft.newest().holder == Some(id(node)) || self.nodes[node].host_frozen {
+            return;
+        }
+        // PostgreSQL picks the lowest timeline above its own for which it has no history file.
+        let timeline = data.newest_timeline + 1;
+        if self.was_granted_without_gap(timeline) {
+            return;
+        }
+        let agent = self.nodes[node].agent.is_some();
+        self.coverage.count(match agent {
+            true => "a standby was promoted by hand",
+            false => "a standby was promoted by hand while its agent was down",
+        });
+        let branch = self.wal.begin_manual(timeline, data.position);
+        let position = WalPoint {
+            branch,
+            lsn: data.position.lsn + RECORD_BYTES,
+        };
+        let now = self.now;
+        let server = &mut self.nodes[node].server;
+        server.run = RunState::Primary;
+        server.epoch = Epoch(0);
+        server.backlog = Backlog::default();
+        server.manually_promoted_at = Some(now);
+        server.receiver = None;
+        server.data = Some(Data {
+            position,
+            newest_timeline: timeline,
+            state: ControlState::InProduction,
+            ..data
+        });
+        self.trace(|| format!("--- n{} is promoted by hand at {position:?}", node + 1));
+        let delay = self.draw_duration(5 * MS, 300 * MS);
+        self.server_after(node, delay, Step::Checkpointed);
+        self.wake_node_loop(node);
+    }
+
+    /// Returns whether `timeline` was granted with no unused number before it, as older agents did (docs/safety.md,
+    /// section 6).
+    fn was_granted_without_gap(&self, timeline: u32) -> bool {
+        let mut last = 1;
+        self.raft.newest().history.iter().any(|record| {
+            let next = record.timeline.0 == last + 1;
+            last = record.timeline.0;
+            next && last == timeline
+        })
+    }
+
+    /// Treats a manually promoted server as the epoch's primary if its timeline has since been granted to the same
+    /// node.
+    pub fn adopt_if_timeline_granted(&mut self, node: usize) {
+        let server = &self.nodes[node].server;
+        let state = self.raft.newest().clone();
+        let Some(position) = server.position().filter(|_| server.manually_promoted_at.is_some()) else {
+            return;
+        };
+        let known = self.state(node).epoch == state.epoch;
+        if known && state.holder == Some(id(node)) && state.timeline.0 == self.wal.timeline(position.branch) {
+            self.wal.adopt(position.branch);
+            self.nodes[node].server.manually_promoted_at = None;
+            self.nodes[node].server.epoch = state.epoch;
+            self.check_promotion(node, state.epoch, position);
+            // As with a server found running, the agent gets one renewal interval to confirm its lease.
+            let confirm_until = self.now + state.settings.timing.renew_ms * MS;
+            self.checks.lease_expired_since.insert(node, confirm_until);
+        }
+    }
+
+    /// Checks that the agent kills a server promoted without a grant, regardless of earlier fences.
+    pub fn check_manual_promotion_fenced(&mut self, node: usize) {
+        let it = &self.nodes[node];
+        let Some(since) = it.server.manually_promoted_at.filter(|_| it.server.run == RunState::Primary) else {
+            return;
+        };
+        let from = since
+            .max(it.agent_since)
+            .max(it.lag_until)
+            .max(it.unkillable_until)
+            .max(it.server.hung_until);
+        let agent_runs = it.agent.is_some() && !it.frozen;
+        if agent_runs && self.now > from + manual_promotion_kill_timeout() {
+            self.violation(&format!(
+                "n{} was promoted by hand, and its agent leaves it writable",
+                node + 1
+            ));
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The final liveness check of many runs. The converged cluster loses its primary once more, and the fault persists
+//! until another node is primary. A protocol that never grants an epoch would pass every check but this one.
+
+use crate::clock::{MS, Time};
+use crate::event::Event;
+use crate::faults::FaultEvent;
+use crate::network::DatagramPolicy;
+use crate::postgres::RunState;
+use crate::raft::index;
+use crate::world::World;
+use agent_core::cluster::{StonithMode, SyncMode};
+use agent_core::ids::Epoch;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FinalCheck {
+    Pending,
+    Running { primary: usize, epoch: Epoch },
+    Finished,
+}
+
+/// A way for the primary to fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PrimaryFailure {
+    Node,
+    Server,
+    Agent,
+    AgentFrozen,
+    Isolated,
+    /// The primary can send but not receive.
+    InboundCut,
+    /// The primary can receive but not send.
+    OutboundCut,
+    /// The primary's renewals arrive, but the replies are dropped.
+    RepliesDropped,
+}
+
+const PRIMARY_FAILURES: [PrimaryFailure; 8] = [
+    PrimaryFailure::Node,
+    PrimaryFailure::Server,
+    PrimaryFailure::Agent,
+    PrimaryFailure::AgentFrozen,
+    PrimaryFailure::Isolated,
+    PrimaryFailure::InboundCut,
+    PrimaryFailure::OutboundCut,
+    PrimaryFailure::RepliesDropped,
+];
+
+impl World {
+    /// Starts the final check in some runs, and returns whether it started. A failover is required only if nothing
+    /// forbids one.
+    pub fn begin_final_check(&mut self) -> bool {
+        let state = self.raft.newest().clone();
+        let Some(holder) = state.holder else { return false };
+        // The seeds that catch the mutants were found with the final check in quorum mode only.
+        let skipped = self.mutant.is_some() && state.settings.sync_mode != SyncMode::Quorum;
+        if self.final_check != FinalCheck::Pending || skipped || !self.rng.chance(300) {
+            return false;
+        }
+        let primary = index(holder);
+        let mut failure = *self.rng.pick(&PRIMARY_FAILURES);
+        // An asynchronous primary that renews its lease for over a second without reporting may have written any amount of
+        // WAL. The cluster rightly waits for it.
+        if failure == PrimaryFailure::InboundCut
+            && state.settings.sync_mode == SyncMode::Async
+            && state.settings.timing.lease_ms > 500
+        {
+            failure = PrimaryFailure::Isolated;
+        }
+        self.trace(|| format!("--- exam: {failure:?} n{}", primary + 1));
+        self.final_check = FinalCheck::Running {
+            primary,
+            epoch: state.epoch,
+        };
+        let others: Vec<usize> = (0..self.nodes.len()).filter(|node| *node != primary).collect();
+        match failure {
+            PrimaryFailure::Node => {
+                self.kill_server(primary);
+                self.reset_guard(primary);
+                self.stop_agent(primary);
+            }
+            PrimaryFailure::Server => {
+                self.kill_server(primary);
+                self.wake_node_loop(primary);
+            }
+            PrimaryFailure::Agent => self.stop_agent(primary),
+            PrimaryFailure::AgentFrozen => {
+                self.nodes[primary].frozen = true;
+                self.nodes[primary].unguarded |= self.nodes[primary].guard.is_none();
+            }
+            _ => {}
+        }
+        for other in others {
+            if matches!(failure, PrimaryFailure::Isolated | PrimaryFailure::OutboundCut) {
+                self.net.cut(primary, other);
+            }
+            if matches!(failure, PrimaryFailure::Isolated | PrimaryFailure::InboundCut) {
+                self.net.cut(other, primary);
+            }
+            if failure == PrimaryFailure::RepliesDropped {
+                self.net.set_datagram_policy(other, primary, DatagramPolicy::Drop);
+            }
+        }
+        if failure == PrimaryFailure::Node && self.rng.chance(500) {
+            self.delete_dns_record(primary);
+        }
+        let timing = state.settings.timing;
+        // An attempt with a hung fence device may be in progress.
+        let device = match state.settings.stonith {
+            StonithMode::None => 0,
+            StonithMode::BestEffort | StonithMode::Required => 6_000,
+        };
+        let bound: Time = timing.promise_ms * 5 + state.settings.failover_pause_ms * 11 / 10 + 3_000 + device;
+        // The new primary replays its backlog, and a standby does so before it connects.
+        let replay = 2 * self.plan.replay_lag.iter().copied().max().unwrap_or_default();
+        self.after(bound * MS + replay, Event::Fault(FaultEvent::FinalCheckEnds));
+        true
+    }
+
+    /// Returns whether `node` is the primary that the final check has failed.
+    pub fn is_failed_by_final_check(&self, node: usize) -> bool {
+        matches!(self.final_check, FinalCheck::Running { primary, .. } if primary == node)
+    }
+
+    /// Ends the final check. Another node must be primary by now, unless a failover was not permitted.
+    pub fn end_final_check(&mut self) {
+        let FinalCheck::Running { epoch, primary } = self.final_check else {
+            return;
+        };
+        self.final_check = FinalCheck::Finished;
+        let state = self.raft.newest().clone();
+        let serves = state.promotion.is_some_and(|promotion| promotion.epoch > epoch)
+            && state
+                .holder
+                .is_some_and(|holder| self.nodes[index(holder)].server.run == RunState::Primary);
+        // A switch to degraded mode that was in transit when the primary failed may have been committed afterward. No
+        // failover is allowed then.
+        let mode = state.settings.sync_mode;
+        let degraded =
+            mode != SyncMode::Async && state.sync.iter().any(|rule| rule.epoch == epoch && rule.k == 0);
+        let unrestricted = mode == SyncMode::Quorum && self.ineligible_nodes().is_empty();
+        // An operator's last command may have arrived only now.
+        let may_act = state.pause.is_none()
+            && state.maintenance.is_empty()
+            && (unrestricted || (self.mutant.is_none() && self.can_fail_over_from(primary)));
+        if serves {
+            self.coverage.count(match mode {
+                SyncMode::Async => "the examination ended with a new primary in async mode",
+                SyncMode::Quorum => "the examination ended with a new primary in quorum mode",
+                SyncMode::Strict => "the examination ended with a new primary in strict mode",
+            });
+        }
+        // A standby that was passed over, or pledged late, can be ahead. It confirms commits only after a rewind.
+        let why = self.convergence_blocker();
+        let rewinds =
+            state.epoch > epoch && (why.contains("standby-is-on-the-line") || why.contains(": rewind"));
+        // The coordinator correctly waits for an asynchronous primary whose end of WAL is unknown.
+        let loss_is_unknown = mode == SyncMode::Async
+            && (0..self.nodes.len()).any(|node| {
+                let agent = self.nodes[node]
+                    .agent
+                    .as_ref()
+                    .filter(|_| self.believes_is_leader(node));
+                state.epoch == epoch
+                    && agent.is_some_and(|agent| agent.coordinator.word.known_end().is_none())
+            });
+        if !serves && !degraded && !rewinds && !loss_is_unknown && may_act {
+            self.violation(&format!("nobody took over in time: {why}"));
+        }
+        self.convergence_deadline = self.now + crate::world::CONVERGENCE_TIMEOUT;
+        self.checks.commits_at_convergence = None;
+        self.heal_all();
+    }
+}

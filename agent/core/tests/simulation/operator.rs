@@ -1,0 +1,110 @@
+//! Simulates an operator who issues commands while faults occur.
+
+use crate::clock::Time;
+use crate::event::Event;
+use crate::faults::FaultEvent;
+use crate::plan::{Fault, timing};
+use crate::raft::id;
+use crate::world::World;
+use agent_core::cluster::{Command, RestartCommand, Settings, SyncMode};
+use agent_core::ids::RequestId;
+use agent_core::time::WallTime;
+
+impl World {
+    pub fn issue_operator_command(&mut self, fault: Fault, duration: Time) {
+        let request = self.next_request_id();
+        let at = WallTime(0);
+        let to = self.rng.index(self.nodes.len());
+        let command = match fault {
+            Fault::Switchover => Command::StartSwitchover {
+                request,
+                to: id(to),
+                at,
+            },
+            Fault::RollingRestart => {
+                let state = self.raft.newest();
+                if state.level < 2 {
+                    // No agent would propose a restart at this feature level.
+                    return;
+                }
+                let nodes = state.data_members().map(|(node, _)| node).collect();
+                let in_place = self.rng.chance(400);
+                Command::Restart {
+                    request: Some(request),
+                    act: RestartCommand::Order {
+                        nodes,
+                        due: None,
+                        in_place,
+                    },
+                    at,
+                }
+            }
+            Fault::ManualFailover => {
+                let accept_data_loss = self.rng.chance(200);
+                Command::OrderFailover {
+                    request,
+                    to: id(to),
+                    accept_data_loss,
+                    at,
+                }
+            }
+            Fault::Pause => {
+                self.after(duration, Event::Fault(FaultEvent::Resume));
+                Command::Pause {
+                    request,
+                    reason: "a test".to_owned(),
+                    at,
+                    until: None,
+                }
+            }
+            Fault::Maintenance => {
+                self.after(duration, Event::Fault(FaultEvent::MaintenanceOff { node: to }));
+                Command::Maintenance {
+                    request,
+                    node: id(to),
+                    on: true,
+                    at,
+                    until: None,
+                }
+            }
+            _ => {
+                let old = self.raft.newest().settings.clone();
+                let sync_mode = match old.sync_mode {
+                    SyncMode::Async => *self.rng.pick(&[SyncMode::Async, SyncMode::Quorum]),
+                    _ => *self.rng.pick(&[SyncMode::Quorum, SyncMode::Strict]),
+                };
+                let mut settings = Settings { sync_mode, ..old };
+                // A mutant's timing already violates the constraint, so a change would be rejected.
+                if settings.timing.is_valid() {
+                    let fence_ms = settings.timing.fence_ms;
+                    settings.timing = timing(&mut self.rng);
+                    settings.timing.fence_ms = fence_ms;
+                    settings.timing.promise_ms = settings.timing.lease_ms + fence_ms;
+                    while !settings.timing.is_valid() {
+                        settings.timing.promise_ms += 1;
+                    }
+                }
+                Command::ChangeSettings {
+                    request,
+                    settings: Box::new(settings),
+                    at,
+                    by: String::new(),
+                }
+            }
+        };
+        self.submit_as_operator(command);
+    }
+
+    pub fn next_request_id(&mut self) -> RequestId {
+        self.requests += 1;
+        RequestId(format!("r{}", self.requests))
+    }
+
+    pub fn submit_as_operator(&mut self, command: Command) {
+        if let Some(leader) = self.raft.leader {
+            self.tickets += 1;
+            let ticket = self.tickets;
+            self.accept_proposal(leader, leader, ticket, Box::new(command));
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Simulates servers that survive a kill, because the signal does not reach all of their processes or these are in
+//! uninterruptible sleep.
+//!
+//! Such a server stops responding no later than the lease's expiration, as the timing constraint assumes. While any
+//! process remains, no receipt is issued and no other server starts on the same data.
+
+use crate::clock::MS;
+use crate::postgres::{RunState, Step};
+use crate::world::World;
+
+impl World {
+    /// Kills the server's processes. Returns whether all of them have exited.
+    pub fn try_kill_server(&mut self, node: usize) -> bool {
+        let server = &self.nodes[node].server;
+        let can_survive = server.writable() || server.run == RunState::Exiting;
+        if !can_survive || self.nodes[node].unkillable_until <= self.now {
+            self.kill_server(node);
+            return true;
+        }
+        if server.serves_until.is_some() || server.run == RunState::Exiting {
+            return false;
+        }
+        self.coverage.count("a server did not end when it was killed");
+        let until = self.lease_deadline(node);
+        self.trace(|| format!("n{} server does not end", node + 1));
+        self.nodes[node].server.serves_until = Some(until);
+        let exit_delay = self.nodes[node].unkillable_until - self.now;
+        self.server_after(node, exit_delay, Step::LastProcessExits);
+        self.stop_responding_at_deadline(node);
+        false
+    }
+
+    /// Returns the latest lease deadline known to this node's agent or guard.
+    fn lease_deadline(&self, node: usize) -> agent_core::time::ClockReading {
+        let reading = self.reading(node);
+        let it = &self.nodes[node];
+        let agent = it.agent.as_ref();
+        let held = agent.and_then(|agent| agent.holder.as_ref()?.deadline().or(agent.old_deadline));
+        let guarded = it.guard.and_then(|guard| Some(guard.armed()?.1));
+        held.or(guarded).unwrap_or(reading)
+    }
+
+    pub fn stop_responding_at_deadline(&mut self, node: usize) {
+        let reading = self.reading(node);
+        let server = &mut self.nodes[node].server;
+        let Some(until) = server.serves_until else { return };
+        if !reading.any_reached(until) {
+            self.server_after(node, 5 * MS, Step::StopsResponding);
+            return;
+        }
+        server.run = RunState::Exiting;
+        server.manually_promoted_at = None;
+        server.orphaned_until = None;
+        server.senders.clear();
+        server.waiting.clear();
+        self.nodes[node].unguarded = false;
+        self.trace(|| format!("n{} server is silent, and not gone", node + 1));
+    }
+}

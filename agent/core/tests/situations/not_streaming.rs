@@ -1,0 +1,306 @@
+//! Tests standbys that do not stream. Each cause has its own remedy, and only one requires a new copy.
+
+use crate::fixtures::{N1, N2, NOW, at, down, node_view, observed, primary, report, serving, standby};
+use agent_core::cluster::{ClusterState, SyncMode};
+use agent_core::decide::Decision;
+use agent_core::decide::node::{NodeAction, NodeView, decide};
+use agent_core::ids::Epoch;
+use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis, OutdatedBinaries, ReplayProgress, UpstreamSlotState};
+use agent_core::pg::{ControlState, Lsn, SystemId};
+use agent_core::time::MonoTime;
+use agent_core::view::Server;
+
+/// Returns the view of n2, which is configured to follow n1 but has not streamed for `seconds`.
+fn not_streaming_for<'a>(state: &'a ClusterState, seconds: u64, diagnosis: StreamingDiagnosis) -> NodeView<'a> {
+    let mut view = node_view(N2, state, standby(at(2, 250), false));
+    view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &[])).into());
+    view.memory.lineage = Some(Epoch(1));
+    let follow = decide(&view).actions;
+    let [NodeAction::Configure { conf, .. }] = follow.as_slice() else {
+        panic!("it is to follow first: {follow:?}");
+    };
+    view.conf = Some(conf.clone());
+    view.memory.not_streaming_since = Some(MonoTime(NOW.0 - seconds * 1_000));
+    view.pg.not_streaming = Some(diagnosis);
+    view
+}
+
+fn answer(answer: UpstreamAnswer) -> StreamingDiagnosis {
+    StreamingDiagnosis {
+        answer: Some(answer),
+        ..StreamingDiagnosis::default()
+    }
+}
+
+fn refused(sqlstate: &str) -> StreamingDiagnosis {
+    let sqlstate = sqlstate.to_owned();
+    let why = "FATAL".to_owned();
+    answer(UpstreamAnswer::Refused { sqlstate, why })
+}
+
+fn waits(event: &str) -> StreamingDiagnosis {
+    StreamingDiagnosis {
+        replay_waits: Some(event.to_owned()),
+        ..answer(UpstreamAnswer::Streams)
+    }
+}
+
+fn slot(slot: UpstreamSlotState) -> StreamingDiagnosis {
+    StreamingDiagnosis {
+        slot: Some(slot),
+        ..answer(UpstreamAnswer::Streams)
+    }
+}
+
+fn removed(elsewhere: Option<bool>) -> StreamingDiagnosis {
+    let file = "000000020000000000000003".to_owned();
+    answer(UpstreamAnswer::WalRemoved { file, elsewhere })
+}
+
+/// Returns the ID of the first reason and the kind of action.
+fn outcome(decision: &Decision<NodeAction>) -> (&str, &str) {
+    let id = decision.reasons.first().map_or("", |reason| reason.id.as_str());
+    let action = match decision.actions.as_slice() {
+        [] => "wait",
+        [NodeAction::Stop] => "restart",
+        [NodeAction::StopDiverged { .. }] => "rewind",
+        [NodeAction::SetDataAside { .. }] => "copy",
+        other => panic!("{other:?}"),
+    };
+    (id, action)
+}
+
+#[test]
+fn only_unavailable_wal_causes_a_copy() {
+    let unreachable = UpstreamAnswer::Unreachable {
+        why: "Connection refused".to_owned(),
+    };
+    let rejected = UpstreamAnswer::Unwilling {
+        sqlstate: "XX000".to_owned(),
+        why: "ahead of the flush position".to_owned(),
+    };
+    let outdated = StreamingDiagnosis {
+        outdated: Some(OutdatedBinaries {
+            runs: 150_017,
+            installed: 150_018,
+        }),
+        ..answer(UpstreamAnswer::Streams)
+    };
+    let table = [
+        (
+            "a changed password",
+            refused("28P01"),
+            "primary-admits-standby",
+            "wait",
+        ),
+        (
+            "no line in pg_hba.conf",
+            refused("28000"),
+            "primary-admits-standby",
+            "wait",
+        ),
+        (
+            "a role without REPLICATION",
+            refused("42501"),
+            "primary-admits-standby",
+            "wait",
+        ),
+        (
+            "no walsender is free",
+            refused("53300"),
+            "primary-has-room",
+            "wait",
+        ),
+        ("it starts", refused("57P03"), "primary-is-reached", "wait"),
+        ("no network", answer(unreachable), "primary-is-reached", "wait"),
+        (
+            "another server at its address",
+            answer(UpstreamAnswer::Foreign {
+                system_id: SystemId(7),
+            }),
+            "primary-is-of-this-cluster",
+            "wait",
+        ),
+        (
+            "its own delay",
+            waits("RecoveryApplyDelay"),
+            "replay-goes-on",
+            "wait",
+        ),
+        ("paused", waits("RecoveryPause"), "replay-goes-on", "wait"),
+        (
+            "a query in the way",
+            waits("RecoveryConflictSnapshot"),
+            "replay-goes-on",
+            "wait",
+        ),
+        ("a missing slot", slot(UpstreamSlotState::Missing), "slot-is-ready", "wait"),
+        ("a slot in use", slot(UpstreamSlotState::Active), "slot-is-ready", "wait"),
+        ("a lost slot", slot(UpstreamSlotState::Lost), "slot-is-ready", "wait"),
+        (
+            "nothing that is known",
+            slot(UpstreamSlotState::Free),
+            "standby-streams",
+            "wait",
+        ),
+        (
+            "no word of it yet",
+            StreamingDiagnosis::default(),
+            "standby-streams",
+            "wait",
+        ),
+        (
+            "an answer of a later version",
+            answer(UpstreamAnswer::Other),
+            "standby-streams",
+            "wait",
+        ),
+        (
+            "an answer that no row is for",
+            answer(rejected),
+            "standby-streams",
+            "wait",
+        ),
+        (
+            "programs were replaced",
+            outdated,
+            "server-runs-its-programs",
+            "restart",
+        ),
+        (
+            "WAL is in the archive",
+            removed(Some(true)),
+            "wal-is-to-be-had",
+            "wait",
+        ),
+        (
+            "the archive does not answer",
+            removed(None),
+            "wal-is-to-be-had",
+            "wait",
+        ),
+        ("WAL is nowhere", removed(Some(false)), "wal-is-to-be-had", "copy"),
+    ];
+    let state = serving(SyncMode::Quorum);
+    for (cause, diagnosis, id, action) in table {
+        let early = decide(&not_streaming_for(&state, 59, diagnosis.clone()));
+        assert_eq!(outcome(&early), (id, "wait"), "{cause}, early");
+        // After the grace period, only the cause determines the action.
+        let late = decide(&not_streaming_for(&state, 100, diagnosis));
+        assert_eq!(outcome(&late), (id, action), "{cause}");
+        let reason = &late.reasons[0];
+        assert!(
+            !reason.open && !reason.found.is_empty() && !reason.next.is_empty(),
+            "{cause}"
+        );
+        if let [NodeAction::SetDataAside { why, .. }] = late.actions.as_slice() {
+            assert!(
+                why.contains("removed required WAL"),
+                "the event names the cause: {why}"
+            );
+        }
+    }
+}
+
+#[test]
+fn major_version_mismatch_is_only_reported() {
+    let state = serving(SyncMode::Quorum);
+    let mut view = not_streaming_for(&state, 90, answer(UpstreamAnswer::Streams));
+    view.pg.version_num = 160_002;
+    assert_eq!(outcome(&decide(&view)), ("versions-match", "wait"));
+}
+
+#[test]
+fn restarts_immediately_if_settings_block_replay() {
+    let state = serving(SyncMode::Quorum);
+    let diagnosis = StreamingDiagnosis {
+        too_low: vec!["max_connections is 40 here and 100 on the primary".to_owned()],
+        ..StreamingDiagnosis::default()
+    };
+    let mut view = not_streaming_for(&state, 0, diagnosis.clone());
+    assert_eq!(outcome(&decide(&view)), ("settings-suffice-for-replay", "restart"));
+    view.pg = standby(at(2, 250), true);
+    view.pg.not_streaming = Some(diagnosis);
+    assert_eq!(outcome(&decide(&view)), ("settings-suffice-for-replay", "restart"));
+}
+
+#[test]
+fn standby_beyond_fork_is_rewound_despite_lineage() {
+    let state = serving(SyncMode::Quorum);
+    let mut view = not_streaming_for(&state, 90, answer(UpstreamAnswer::Streams));
+    // The standby received WAL beyond the fork at LSN 100 after it started following.
+    let diagnosis = view.pg.not_streaming.take();
+    view.pg = standby(at(1, 150), false);
+    view.pg.not_streaming = diagnosis;
+    assert_eq!(outcome(&decide(&view)), ("standby-is-on-the-line", "rewind"));
+    view.memory.not_streaming_since = Some(NOW);
+    assert_eq!(outcome(&decide(&view)), ("standby-is-on-the-line", "wait"));
+}
+
+#[test]
+fn starting_server_reports_what_blocks_it() {
+    let state = serving(SyncMode::Strict);
+    let starting = |seconds: u64, diagnosis: StreamingDiagnosis| {
+        let mut view = not_streaming_for(&state, 0, diagnosis);
+        let diagnosis = view.pg.not_streaming.take();
+        view.pg = observed(Server::Starting, ControlState::InArchiveRecovery, 2);
+        view.pg.control.as_mut().expect("has data").min_recovery = Lsn(300);
+        view.pg.not_streaming = diagnosis.map(|diagnosis| StreamingDiagnosis {
+            replays: Some(ReplayProgress {
+                segment: at(2, 200),
+                unmoved_ms: seconds * 1_000,
+            }),
+            ..diagnosis
+        });
+        view
+    };
+    let replaying = decide(&starting(1, removed(Some(false))));
+    assert_eq!(outcome(&replaying), ("server-has-replayed", "wait"), "it goes on");
+    assert!(
+        replaying.reasons[0].found.contains("consistent state"),
+        "{replaying:?}"
+    );
+    let stuck = decide(&starting(20, refused("28P01")));
+    assert_eq!(outcome(&stuck), ("primary-admits-standby", "wait"));
+    assert_eq!(
+        outcome(&decide(&starting(90, refused("28P01")))),
+        ("primary-admits-standby", "wait")
+    );
+    assert_eq!(
+        outcome(&decide(&starting(20, removed(Some(false))))),
+        ("wal-is-to-be-had", "wait")
+    );
+    let mut lost = starting(90, removed(Some(false)));
+    assert_eq!(outcome(&decide(&lost)), ("wal-is-to-be-had", "copy"));
+    // The data backs the position that the node has pledged, so it must be kept.
+    lost.pledge = Epoch(2);
+    assert_eq!(outcome(&decide(&lost)).1, "wait");
+    lost.pg.not_streaming = None;
+    assert!(
+        decide(&lost).reasons.is_empty(),
+        "an ordinary start is nothing to tell of"
+    );
+}
+
+#[test]
+fn copy_after_failed_rewind_reports_the_error() {
+    let state = serving(SyncMode::Quorum);
+    let mut view = node_view(N2, &state, down());
+    view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &[])).into());
+    view.memory.diverged = Some(Epoch(1));
+    view.pg.trouble = Some("could not find previous WAL record".to_owned());
+    view.memory.job_failed_at = Some(NOW);
+    let pausing = decide(&view);
+    assert_eq!(outcome(&pausing), ("last-attempt-came-off", "wait"));
+    view.memory.job_failed_at = None;
+    assert!(matches!(
+        decide(&view).actions.as_slice(),
+        [NodeAction::Rewind { .. }]
+    ));
+    view.memory.rewind_failed = Some(Epoch(1));
+    let decision = decide(&view);
+    let [NodeAction::SetDataAside { why, .. }] = decision.actions.as_slice() else {
+        panic!("{decision:?}");
+    };
+    assert!(why.contains("could not find previous WAL record"), "{why}");
+}

@@ -1,0 +1,169 @@
+//! Tests how a rollout yields to other sessions' locks, server load and replication lag.
+
+use agent_core::cluster::{CancelFilter, RolloutLimits};
+use agent_core::rollout::{
+    ServerLoad, SqlErrorClass, conflicting_modes, lock_timeout_ms, next_batch_size, retry_delay_ms, throttle_reason, classify_sqlstate,
+};
+
+#[test]
+fn classifies_errors_and_bounds_lock_waits() {
+    assert_eq!(classify_sqlstate(Some("55P03")), SqlErrorClass::LockUnavailable);
+    assert_eq!(classify_sqlstate(Some("40P01")), SqlErrorClass::LockUnavailable);
+    assert_eq!(classify_sqlstate(None), SqlErrorClass::ConnectionLost);
+    assert_eq!(classify_sqlstate(Some("57P01")), SqlErrorClass::ConnectionLost);
+    assert_eq!(classify_sqlstate(Some("08006")), SqlErrorClass::ConnectionLost);
+    assert_eq!(classify_sqlstate(Some("42P01")), SqlErrorClass::Permanent);
+    assert_eq!(
+        classify_sqlstate(Some("57014")),
+        SqlErrorClass::Permanent,
+        "somebody has cancelled it"
+    );
+    for number in 0..40 {
+        assert!(
+            (100..1000).contains(&lock_timeout_ms(number)),
+            "below deadlock_timeout"
+        );
+        assert!(retry_delay_ms(number, 999) <= 10_000);
+        assert!(retry_delay_ms(number, 0) >= 10);
+    }
+    assert_eq!(conflicting_modes("AccessShareLock"), ["AccessExclusiveLock"]);
+    assert_eq!(conflicting_modes("AccessExclusiveLock").len(), 8);
+    assert!(!conflicting_modes("ShareLock").contains(&"ShareLock"));
+    assert!(!conflicting_modes("ShareUpdateExclusiveLock").contains(&"RowExclusiveLock"));
+}
+
+#[test]
+fn cancel_filter_matches_roles_or_applications() {
+    let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
+    for (roles, applications, expected) in [
+        (&[][..], &[][..], true),
+        (&["reporting"], &[], true),
+        (&["Reporting", "report"], &[], false),
+        (&[], &["metabase"], true),
+        (&["shop"], &["metabase"], true),
+        (&["shop"], &["reporting"], false),
+    ] {
+        let only = CancelFilter {
+            roles: names(roles),
+            applications: names(applications),
+        };
+        assert_eq!(only.allows("reporting", "metabase"), expected, "{only:?}");
+    }
+}
+
+#[test]
+fn backfill_throttles_on_load_and_adapts_batch_size() {
+    let limits = RolloutLimits::default();
+    assert_eq!(throttle_reason(&ServerLoad::default(), &limits), None);
+    let behind = limits.lag_bytes + 1;
+    for (pressure, word) in [
+        (
+            ServerLoad {
+                lag_bytes: behind,
+                ..ServerLoad::default()
+            },
+            "replay",
+        ),
+        (
+            ServerLoad {
+                lag_bytes: 1,
+                lag_ms: 2000,
+                ..ServerLoad::default()
+            },
+            "behind",
+        ),
+        (
+            ServerLoad {
+                slot_lag_bytes: behind * 4,
+                ..ServerLoad::default()
+            },
+            "slot",
+        ),
+        (
+            ServerLoad {
+                lock_waiters: 1,
+                ..ServerLoad::default()
+            },
+            "locks",
+        ),
+        (
+            ServerLoad {
+                commit_ms: 2000,
+                ..ServerLoad::default()
+            },
+            "commit",
+        ),
+        (
+            ServerLoad {
+                archive_queue: 100,
+                ..ServerLoad::default()
+            },
+            "archived",
+        ),
+        (
+            ServerLoad {
+                vacuum: true,
+                ..ServerLoad::default()
+            },
+            "autovacuum",
+        ),
+        (
+            ServerLoad {
+                live_rows: 1_000_000,
+                dead_rows: 400_001,
+                ..ServerLoad::default()
+            },
+            "dead rows",
+        ),
+        (
+            ServerLoad {
+                free_bytes: Some(9 << 30),
+                volume_bytes: 1 << 40,
+                ..ServerLoad::default()
+            },
+            "disk space",
+        ),
+    ] {
+        let why = throttle_reason(&pressure, &limits).expect(word);
+        assert!(why.contains(word), "{why}");
+    }
+    let idle = ServerLoad {
+        lag_ms: 60_000,
+        ..ServerLoad::default()
+    };
+    assert_eq!(throttle_reason(&idle, &limits), None, "nothing was written for a minute");
+    let small = ServerLoad {
+        live_rows: 1_000,
+        dead_rows: 90_000,
+        free_bytes: Some(2 << 30),
+        volume_bytes: 10 << 30,
+        ..ServerLoad::default()
+    };
+    assert_eq!(
+        throttle_reason(&small, &limits),
+        None,
+        "a small table, and a fifth of a small volume"
+    );
+    assert_eq!(next_batch_size(1000, 500, 0, &limits), 1000);
+    assert_eq!(next_batch_size(1000, 1, 0, &limits), 2000, "at most twice as many");
+    assert_eq!(next_batch_size(1000, 60_000, 0, &limits), 250, "at least a quarter");
+    assert_eq!(next_batch_size(10, 60_000, 0, &limits), 10);
+    assert_eq!(
+        next_batch_size(10, 900, 850, &limits),
+        20,
+        "a machine that is slow with one row is not slow for the number of rows"
+    );
+    assert_eq!(next_batch_size(1000, 600, 100, &limits), 1000);
+    assert_eq!(
+        next_batch_size(1000, 100, 600, &limits),
+        2000,
+        "the one row took longer"
+    );
+    for (update_ms, trip_ms, expected) in [(600, 550, 1000), (450, 400, 1111), (450, 0, 1111)] {
+        assert_eq!(
+            next_batch_size(1000, update_ms, trip_ms, &limits),
+            expected,
+            "a disk that delays both statements is no reason for twice as many rows: {update_ms} {trip_ms}"
+        );
+    }
+}

@@ -1,0 +1,495 @@
+//! Tests scheduled jobs: when they are due, which node runs them, and that none runs twice.
+
+use crate::fixtures::{
+    N1, N2, N3, NOW, at, coordinator_view, primary, report, request, serving, standby, healthy_holder,
+};
+use agent_core::cluster::{
+    Applied, ClusterState, Command, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, Rejected, Settings,
+    SyncMode,
+};
+use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide, is_reported};
+use agent_core::ids::NodeId;
+use agent_core::time::{MonoTime, WallTime};
+use agent_core::view::{ArchiveReport, NodeReport};
+
+const HOUR: u64 = 3_600_000;
+/// 02:00 on an arbitrary day.
+const DUE: WallTime = WallTime(20_000 * 24 * HOUR + 2 * HOUR);
+const MINUTE: u64 = 60_000;
+
+fn after(ms: u64) -> WallTime {
+    WallTime(DUE.0 + ms)
+}
+
+/// Returns a cluster whose backup has been scheduled for 02:00 daily since two days before `DUE`.
+fn scheduled(change: impl FnOnce(&mut Settings)) -> ClusterState {
+    let mut state = serving(SyncMode::Quorum);
+    let mut settings = Settings {
+        backup_schedule: "0 2 * * *".to_owned(),
+        ..state.settings.clone()
+    };
+    change(&mut settings);
+    let command = Command::ChangeSettings {
+        request: request("schedule"),
+        settings: Box::new(settings),
+        at: WallTime(DUE.0 - 48 * HOUR),
+        by: String::new(),
+    };
+    state.apply(&command).expect("a schedule");
+    state
+}
+
+fn archiving(mut report: NodeReport) -> NodeReport {
+    report.archive = Some(ArchiveReport::default());
+    report
+}
+
+fn reports() -> Vec<NodeReport> {
+    vec![
+        archiving(healthy_holder(N1, 1, primary(at(2, 900), 100, 1, &[(N2, 900), (N3, 900)]))),
+        archiving(report(N2, standby(at(2, 900), true))),
+        archiving(report(N3, standby(at(2, 850), true))),
+    ]
+}
+
+fn view_at<'a>(state: &'a ClusterState, reports: Vec<NodeReport>, wall: WallTime) -> CoordinatorView<'a> {
+    let mut view = coordinator_view(N1, state, reports);
+    view.wall = wall;
+    view
+}
+
+fn changes(view: &CoordinatorView<'_>) -> Vec<JobCommand> {
+    let decided = decide(view).actions;
+    let changes = decided.into_iter().filter_map(|action| match action {
+        ClusterAction::Propose(Command::Duty(change)) => Some(*change),
+        _ => None,
+    });
+    changes.collect()
+}
+
+#[track_caller]
+fn claim(view: &CoordinatorView<'_>) -> JobRun {
+    match changes(view).as_slice() {
+        [JobCommand::Claim { duty: job }] => job.clone(),
+        other => panic!("{other:?} instead of a claim: {:?}", decide(view)),
+    }
+}
+
+fn apply(state: &mut ClusterState, change: JobCommand) -> Result<Applied, Rejected> {
+    state.apply(&Command::Duty(Box::new(change)))
+}
+
+fn ended(job: &JobRun, outcome: JobOutcome, at: WallTime) -> JobCommand {
+    JobCommand::End {
+        record: JobRecord {
+            kind: job.kind,
+            id: job.id.clone(),
+            node: format!("n{}", job.node),
+            due: Some(job.due),
+            attempt: job.attempt,
+            began: job.claimed_at,
+            ended: at,
+            outcome,
+            text: "a test".to_owned(),
+            drilled: Vec::new(),
+            resumed: None,
+        },
+    }
+}
+
+#[test]
+fn standby_claims_job_once_due() {
+    let state = scheduled(|_| ());
+    assert_eq!(changes(&view_at(&state, reports(), after(0)))[..].len(), 1);
+    let before = WallTime(DUE.0 - 1);
+    // The previous day's run has missed its window.
+    assert!(matches!(
+        changes(&view_at(&state, reports(), before))[..],
+        [JobCommand::Skip { .. }]
+    ));
+    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    assert_eq!((job.node, job.due, job.attempt), (N2, DUE, 1));
+    let unscheduled = serving(SyncMode::Quorum);
+    assert!(changes(&view_at(&unscheduled, reports(), after(0))).is_empty());
+}
+
+#[test]
+fn ignores_runs_due_before_schedule_was_set() {
+    let mut state = scheduled(|_| ());
+    state.duties.since.insert(JobKind::Backup, after(1));
+    assert!(changes(&view_at(&state, reports(), after(MINUTE))).is_empty());
+    assert_eq!(
+        claim(&view_at(&state, reports(), after(24 * HOUR))).due,
+        after(24 * HOUR)
+    );
+}
+
+#[test]
+fn job_is_claimed_and_run_only_once() {
+    let mut state = scheduled(|_| ());
+    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let other = JobRun {
+        node: N3,
+        id: "other".to_owned(),
+        ..job.clone()
+    };
+    assert_eq!(
+        apply(&mut state, JobCommand::Claim { duty: job.clone() }),
+        Ok(Applied::Done)
+    );
+    assert!(apply(&mut state, JobCommand::Claim { duty: other.clone() }).is_err());
+    assert!(
+        changes(&view_at(&state, reports(), after(2 * MINUTE))).is_empty(),
+        "it runs"
+    );
+    apply(&mut state, ended(&job, JobOutcome::Done, after(3 * MINUTE))).expect("ends");
+    assert!(
+        changes(&view_at(&state, reports(), after(4 * MINUTE))).is_empty(),
+        "it is done"
+    );
+    assert!(
+        apply(&mut state, JobCommand::Claim { duty: other }).is_err(),
+        "it is done"
+    );
+    assert_eq!(
+        claim(&view_at(&state, reports(), after(24 * HOUR))).due,
+        after(24 * HOUR)
+    );
+}
+
+#[test]
+fn reassigns_job_of_lost_node() {
+    let mut state = scheduled(|_| ());
+    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    let without = || {
+        reports()
+            .into_iter()
+            .filter(|report| report.node != N2)
+            .collect::<Vec<_>>()
+    };
+    let silent = |since: u64| {
+        let mut view = view_at(&state, without(), after(2 * MINUTE));
+        view.memory
+            .duty_silent_since
+            .insert(JobKind::Backup, MonoTime(NOW.0 - since));
+        view
+    };
+    assert!(changes(&silent(29_000)).is_empty(), "it may come back");
+    let lost = changes(&silent(30_000));
+    assert!(
+        matches!(&lost[..], [JobCommand::End { record }] if record.outcome == JobOutcome::Lost && record.id == job.id),
+        "{lost:?}"
+    );
+    for change in lost {
+        apply(&mut state, change).expect("taken away");
+    }
+    assert!(
+        changes(&view_at(&state, without(), after(2 * MINUTE + 1))).is_empty(),
+        "not at once"
+    );
+    let second = claim(&view_at(&state, without(), after(4 * MINUTE)));
+    assert_eq!((second.node, second.attempt, second.due), (N3, 2, DUE));
+    assert_ne!(second.id, job.id);
+    // The first node returns, and its result is discarded.
+    apply(&mut state, JobCommand::Claim { duty: second.clone() }).expect("claimed");
+    let seal = |job: &JobRun| JobCommand::Seal {
+        kind: job.kind,
+        id: job.id.clone(),
+        node: job.node,
+    };
+    assert!(apply(&mut state, seal(&job)).is_err());
+    assert_eq!(
+        apply(&mut state, ended(&job, JobOutcome::Done, after(5 * MINUTE))),
+        Ok(Applied::Unchanged)
+    );
+    assert_eq!(apply(&mut state, seal(&second)), Ok(Applied::Done));
+    assert!(state.duties.running[&JobKind::Backup].sealed);
+}
+
+#[test]
+fn sealed_claim_has_longer_timeout() {
+    let mut state = scheduled(|_| ());
+    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let (kind, id, node) = (job.kind, job.id.clone(), job.node);
+    apply(&mut state, JobCommand::Claim { duty: job }).expect("claimed");
+    apply(&mut state, JobCommand::Seal { kind, id, node }).expect("sealed");
+    let mut view = view_at(&state, reports(), after(2 * MINUTE));
+    view.memory
+        .duty_silent_since
+        .insert(kind, MonoTime(NOW.0 - 60_000));
+    assert!(changes(&view).is_empty());
+}
+
+#[test]
+fn failed_job_retries_elsewhere_up_to_limit() {
+    let mut state = scheduled(|_| ());
+    let mut wall = after(MINUTE);
+    let mut nodes = Vec::new();
+    for _ in 0..5 {
+        let job = claim(&view_at(&state, reports(), wall));
+        nodes.push(job.node);
+        apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+        apply(&mut state, ended(&job, JobOutcome::Failed, wall)).expect("ended");
+        wall = WallTime(wall.0 + 5 * MINUTE);
+    }
+    assert_eq!(nodes[..2], [N2, N3], "another node is asked first");
+    let skipped = changes(&view_at(&state, reports(), wall));
+    assert!(
+        matches!(&skipped[..], [JobCommand::Skip { why, .. }] if why.contains("a test")),
+        "it says why the last one failed: {skipped:?}"
+    );
+    for change in skipped {
+        apply(&mut state, change).expect("given up");
+    }
+    assert!(changes(&view_at(&state, reports(), wall)).is_empty());
+}
+
+#[test]
+fn backup_uses_primary_only_if_allowed() {
+    let bad = |node: NodeId, why: &str| -> Vec<NodeReport> {
+        let mut all = reports();
+        for report in all.iter_mut().filter(|report| {
+            if node == N1 {
+                report.node != N1
+            } else {
+                report.node == node
+            }
+        }) {
+            match why {
+                "no repository" => report.archive = None,
+                "does not stream" => {
+                    *report = archiving(crate::fixtures::report(report.node, standby(at(2, 900), false)))
+                }
+                _ => *report = archiving(crate::fixtures::report(report.node, standby(at(2, 1), true))),
+            }
+        }
+        all
+    };
+    let state = scheduled(|settings| settings.backup_lag_bytes = 100);
+    assert_eq!(
+        claim(&view_at(&state, bad(N2, "no repository"), after(MINUTE))).node,
+        N3
+    );
+    assert_eq!(
+        claim(&view_at(&state, bad(N2, "does not stream"), after(MINUTE))).node,
+        N3
+    );
+    assert_eq!(claim(&view_at(&state, bad(N2, "behind"), after(MINUTE))).node, N3);
+    let early = view_at(&state, bad(N1, "behind"), after(MINUTE));
+    assert!(changes(&early).is_empty());
+    let reason = decide(&early).reasons.pop().expect("says why");
+    assert!(
+        reason.found.contains("\"n2\" is 899 B behind"),
+        "{}",
+        reason.found
+    );
+    assert_eq!(
+        claim(&view_at(&state, bad(N1, "behind"), after(11 * MINUTE))).node,
+        N1
+    );
+    let never = scheduled(|settings| {
+        settings.backup_lag_bytes = 100;
+        assert!(settings.assign("backup_from", "standby-only").is_ok());
+    });
+    assert!(changes(&view_at(&never, bad(N1, "behind"), after(11 * MINUTE))).is_empty());
+    let any_node = scheduled(|settings| {
+        settings.backup_lag_bytes = 100;
+        assert!(settings.assign("backup_from", "any").is_ok());
+    });
+    assert_eq!(claim(&view_at(&any_node, bad(N1, "behind"), after(MINUTE))).node, N1);
+}
+
+#[test]
+fn skips_maintenance_node_and_only_sync_standby() {
+    let mut state = scheduled(|_| ());
+    state.maintenance.insert(N2);
+    assert_eq!(claim(&view_at(&state, reports(), after(MINUTE))).node, N3);
+    state.maintenance.clear();
+    // n2 is the only synchronous standby.
+    state.sync = vec![crate::fixtures::rule(1, N1, 1, &[N2])];
+    assert_eq!(claim(&view_at(&state, reports(), after(MINUTE))).node, N3);
+}
+
+#[test]
+fn start_respects_jitter_and_window() {
+    let state = scheduled(|settings| settings.backup_jitter_minutes = 30);
+    let begins = |minute: u64| !changes(&view_at(&state, reports(), after(minute * MINUTE))).is_empty();
+    assert!(begins(30), "by half an hour at most");
+    let first = (0..=30).find(|minute| begins(*minute)).expect("it begins");
+    assert!((first..=30).all(begins), "and stays due");
+    let narrow = scheduled(|settings| settings.backup_window_minutes = 10);
+    let late = changes(&view_at(&narrow, reports(), after(10 * MINUTE)));
+    assert!(
+        matches!(&late[..], [JobCommand::Skip { due: DUE, .. }]),
+        "{late:?}"
+    );
+}
+
+#[test]
+fn a_node_without_the_encryption_key_is_reported_and_gets_no_backup() {
+    let state = scheduled(|_| ());
+    let mut reports = reports();
+    assert_eq!(claim(&view_at(&state, reports.clone(), after(MINUTE))).node, N2);
+    reports[1].archive = Some(ArchiveReport {
+        lacks_key: true,
+        ..ArchiveReport::default()
+    });
+    let safety = agent_core::health::assess(&state, |node| reports.iter().find(|it| it.node == node));
+    let about_key = safety.warnings.iter().filter(|it| it.contains("encryption key"));
+    assert_eq!(about_key.count(), 1, "{safety:?}");
+    assert_eq!(claim(&view_at(&state, reports, after(MINUTE))).node, N3);
+}
+
+#[test]
+fn restarted_agent_no_longer_counts_as_running_job() {
+    let state = scheduled(|_| ());
+    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let mut running_report = archiving(report(N2, standby(at(2, 900), true)));
+    assert!(!is_reported(&job, None));
+    assert!(!is_reported(&job, Some(&running_report)), "the report does not list the job");
+    running_report.archive = Some(ArchiveReport {
+        duties: vec![job.id.clone()],
+        ..ArchiveReport::default()
+    });
+    assert!(is_reported(&job, Some(&running_report)));
+    running_report.incarnation += 1;
+    assert!(!is_reported(&job, Some(&running_report)));
+}
+
+#[test]
+fn clock_jump_does_not_block_future_backups() {
+    let mut state = scheduled(|_| ());
+    state.duties.handled.insert(JobKind::Backup, after(1_000 * HOUR));
+    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    apply(&mut state, ended(&job, JobOutcome::Done, after(2 * MINUTE))).expect("ended");
+    assert!(changes(&view_at(&state, reports(), after(3 * MINUTE))).is_empty());
+}
+
+#[test]
+fn failover_takes_precedence_over_jobs() {
+    let state = scheduled(|_| ());
+    let mut view = view_at(&state, reports(), after(MINUTE));
+    view.reports.reports.remove(&N1);
+    for report in view.reports.reports.values_mut() {
+        report.1.voter.bound_for = std::time::Duration::ZERO;
+    }
+    assert_eq!(decide(&view).rule, "ask-the-voters");
+}
+
+#[test]
+fn verify_job_runs_on_any_node_with_repository() {
+    let state = scheduled(|settings| {
+        settings.backup_schedule.clear();
+        settings.verify_schedule = "0 2 * * *".to_owned();
+        settings.backup_lag_bytes = 0;
+    });
+    let mut behind = reports();
+    behind.retain(|report| report.node != N2);
+    let job = claim(&view_at(&state, behind, after(MINUTE)));
+    assert_eq!((job.kind, job.node), (JobKind::Verify, N3));
+    let mut primary_only = reports();
+    primary_only.retain(|report| report.node == N1);
+    assert_eq!(
+        claim(&view_at(&state, primary_only, after(MINUTE))).node,
+        N1,
+        "the primary, if need be"
+    );
+    let mut without = reports();
+    for report in &mut without {
+        report.archive = None;
+    }
+    let waits = decide(&view_at(&state, without, after(MINUTE)));
+    assert_eq!(waits.rule, "duty-waits");
+}
+
+#[test]
+fn waiting_backup_does_not_block_other_jobs() {
+    let state = scheduled(|settings| {
+        settings.backup_lag_bytes = 100;
+        settings.expire_schedule = "0 2 * * *".to_owned();
+    });
+    let mut behind = reports();
+    for report in behind.iter_mut().filter(|report| report.node != N1) {
+        *report = archiving(crate::fixtures::report(report.node, standby(at(2, 1), true)));
+    }
+    assert_eq!(claim(&view_at(&state, behind, after(MINUTE))).kind, JobKind::Expire);
+}
+
+#[test]
+fn alarm_is_recorded_and_not_retried() {
+    let mut state = scheduled(|settings| {
+        settings.backup_schedule.clear();
+        settings.verify_schedule = "0 2 * * *".to_owned();
+    });
+    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    apply(&mut state, ended(&job, JobOutcome::Alarm, after(2 * MINUTE))).expect("ended");
+    assert!(changes(&view_at(&state, reports(), after(HOUR))).is_empty());
+    assert!(
+        !state.duties.last_done.contains_key(&JobKind::Verify),
+        "it is no success"
+    );
+    assert!(state.events.iter().any(|event| event.kind == "verify-alarm"));
+}
+
+#[test]
+fn requested_job_retries_until_it_succeeds() {
+    let mut state = scheduled(|settings| settings.backup_schedule.clear());
+    let job_request = |at| JobCommand::Order {
+        kind: JobKind::Backup,
+        why: "a hole".to_owned(),
+        at,
+    };
+    assert_eq!(apply(&mut state, job_request(after(0))), Ok(Applied::Done));
+    assert_eq!(apply(&mut state, job_request(after(1))), Ok(Applied::Unchanged), "once");
+    let mut wall = after(MINUTE);
+    for attempt in 1..=8 {
+        let job = claim(&view_at(&state, reports(), wall));
+        assert_eq!((job.due, job.attempt), (after(0), attempt));
+        apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+        apply(&mut state, ended(&job, JobOutcome::Failed, wall)).expect("ended");
+        wall = WallTime(wall.0 + 30 * MINUTE);
+    }
+    // The request is still served days later, even though a later scheduled run was handled.
+    wall = WallTime(wall.0 + 72 * HOUR);
+    state
+        .duties
+        .handled
+        .insert(JobKind::Backup, WallTime(wall.0 - MINUTE));
+    let job = claim(&view_at(&state, reports(), wall));
+    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    apply(
+        &mut state,
+        ended(
+            &JobRun {
+                claimed_at: wall,
+                ..job
+            },
+            JobOutcome::Done,
+            wall,
+        ),
+    )
+    .expect("ended");
+    assert!(state.duties.ordered.is_empty());
+    assert!(changes(&view_at(&state, reports(), WallTime(wall.0 + HOUR))).is_empty());
+}
+
+#[test]
+fn earlier_backup_does_not_satisfy_request() {
+    let mut state = scheduled(|_| ());
+    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    let job_request = JobCommand::Order {
+        kind: JobKind::Backup,
+        why: "a hole".to_owned(),
+        at: after(2 * MINUTE),
+    };
+    apply(&mut state, job_request).expect("ordered");
+    apply(&mut state, ended(&job, JobOutcome::Done, after(3 * MINUTE))).expect("ended");
+    assert_eq!(
+        claim(&view_at(&state, reports(), after(4 * MINUTE))).due,
+        after(2 * MINUTE)
+    );
+}

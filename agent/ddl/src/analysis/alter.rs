@@ -1,0 +1,383 @@
+//! Analyzes ALTER TABLE, one subcommand at a time.
+
+use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusive, ShareUpdateExclusive};
+use super::safe_sql::{IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
+use super::type_change::EXPAND_HINT;
+use super::{Analyzer, LockMode, Severity, unchanged_note};
+use crate::model::{StatementKind, AlteredKind, ConstraintKind, Name, TableAction, TablePart, identifier, quote};
+
+/// The effect of one subcommand on its table.
+pub(super) struct Effect {
+    pub lock: LockMode,
+    pub rewrite: bool,
+    pub scan: bool,
+    pub replacement: Replacement,
+}
+
+impl Effect {
+    pub(super) fn brief(lock: LockMode) -> Effect {
+        Effect {
+            lock,
+            rewrite: false,
+            scan: false,
+            replacement: Replacement::Unchanged,
+        }
+    }
+
+    pub(super) fn scanning(lock: LockMode) -> Effect {
+        Effect {
+            scan: true,
+            ..Effect::brief(lock)
+        }
+    }
+
+    pub(super) fn rewriting() -> Effect {
+        Effect {
+            rewrite: true,
+            ..Effect::scanning(AccessExclusive)
+        }
+    }
+}
+
+impl Analyzer<'_> {
+    pub(super) fn alter_table(&mut self, statement_kind: &StatementKind) {
+        let StatementKind::AlterTable {
+            kind,
+            table,
+            only,
+            if_exists,
+            parts,
+        } = statement_kind
+        else {
+            return;
+        };
+        let (kind, only) = (*kind, *only);
+        let table = self.catalog.resolve(table);
+        self.only = only;
+        self.names = pending_names(parts);
+        let mut replacement = Vec::new();
+        let mut strongest: Option<LockMode> = None;
+        for part in parts {
+            let findings_before = self.analysis.findings.len();
+            let effect = if kind == AlteredKind::View {
+                self.view_action(&table, &part.action)
+            } else if self.catalog.indexes.contains_key(&table) {
+                Effect::brief(AccessExclusive)
+            } else {
+                self.action(&table, part)
+            };
+            strongest = strongest.max(Some(effect.lock));
+            // Some subcommands, such as renames and storage parameters, affect only the parent. The rest recurse to
+            // every child.
+            let recurses = match &part.action {
+                TableAction::AttachPartition { .. }
+                | TableAction::DetachPartition { .. }
+                | TableAction::Rename(_)
+                | TableAction::SetSchema(_)
+                | TableAction::ReplicaIdentity(_)
+                | TableAction::SetOptions(_)
+                | TableAction::Owner
+                | TableAction::RowSecurity
+                | TableAction::Rule
+                | TableAction::ClusterOn
+                | TableAction::Inherit { .. }
+                | TableAction::SetTablespace(_)
+                | TableAction::SetAccessMethod(_)
+                | TableAction::SetLogged(_) => false,
+                _ => !only,
+            };
+            for relation in self.tree(&table, !recurses) {
+                self.lock(&relation, effect.lock);
+                let parent_has_no_rows = self
+                    .catalog
+                    .table(&relation)
+                    .is_some_and(|entry| entry.partition_by.is_some());
+                if effect.rewrite && !parent_has_no_rows {
+                    self.rewrite(&relation);
+                }
+                if effect.scan && !parent_has_no_rows {
+                    self.scan(&relation);
+                }
+            }
+            let danger = (findings_before..self.analysis.findings.len()).last();
+            replacement.push((part, effect.replacement, danger));
+        }
+        if kind == AlteredKind::Table && !self.catalog.is_new(&table) {
+            self.build_fix(&table, *if_exists, &replacement);
+        }
+        let children = self.catalog.descendants(&table).len();
+        let strong = strongest >= Some(Share);
+        if children > 0
+            && !only
+            && strong
+            && kind == AlteredKind::Table
+            && parts.iter().any(|part| reaches_children(&part.action))
+        {
+            let message = format!(
+                "{table} has {children} partitions or child tables, and each is locked in the same mode. All locks must be \
+                 available at the same time, and max_locks_per_transaction must be high enough."
+            );
+            self.add_relation_finding(&table, "H60", Severity::Warning, message, String::new());
+        }
+    }
+
+    /// Combines the subcommands' safer forms into one fix: preparatory statements, a single ALTER TABLE, and follow-up
+    /// statements. If that is impossible, appends the reason to the findings.
+    fn build_fix(&mut self, table: &Name, if_exists: bool, parts: &[(&TablePart, Replacement, Option<usize>)]) {
+        let mut combined = SafeSql::default();
+        let mut blocker = None;
+        let mut dangers = Vec::new();
+        for (part, replacement, danger) in parts {
+            match replacement {
+                Replacement::Unchanged => {
+                    combined.actions.push(part.sql.clone());
+                    continue;
+                }
+                Replacement::Unavailable(why) => blocker = Some(*why),
+                Replacement::SafeSql(recipe) => {
+                    let mut others = parts.iter().filter(|(other, ..)| !std::ptr::eq(*other, *part));
+                    if !recipe.before.is_empty()
+                        && !others.all(|(other, ..)| is_independent(&other.action, &recipe.columns))
+                    {
+                        blocker =
+                            Some("its actions depend on each other, so split them into separate statements");
+                    }
+                    combined.before.extend(recipe.before.iter().cloned());
+                    combined.actions.extend(recipe.actions.iter().cloned());
+                    combined.after.extend(recipe.after.iter().cloned());
+                }
+            }
+            dangers.extend(*danger);
+        }
+        if self.context.in_transaction {
+            blocker = Some(IN_TRANSACTION);
+        } else if if_exists {
+            blocker = Some("with IF EXISTS the table may not exist, and the safer form requires it");
+        } else if self.only
+            && self.catalog.descendants(table).len() + usize::from(self.catalog.partitioned(table)) > 0
+        {
+            blocker = Some("ONLY changes the meaning for a table with partitions or child tables");
+        }
+        if dangers.is_empty() {
+            return;
+        }
+        match blocker {
+            None => self.analysis.fix = Some(self.statements(table, &combined)),
+            Some(why) => {
+                for danger in dangers {
+                    self.analysis.findings[danger]
+                        .message
+                        .push_str(&unchanged_note(why));
+                }
+            }
+        }
+    }
+
+    fn view_action(&mut self, view: &Name, action: &TableAction) -> Effect {
+        match action {
+            TableAction::Rename(_) | TableAction::RenameColumn { .. } | TableAction::SetSchema(_) => {
+                self.report_old_name_break(view, "renamed", String::new());
+            }
+            _ => {}
+        }
+        Effect::brief(AccessExclusive)
+    }
+
+    fn report_old_name_break(&mut self, relation: &Name, what: &str, safe: String) {
+        let message = format!(
+            "Clients that use the old name of the {what} object fail as soon as the change commits. An application cannot be \
+             deployed at the same instant."
+        );
+        self.danger(relation, "H14", message, safe);
+    }
+
+    fn action(&mut self, table: &Name, part: &TablePart) -> Effect {
+        match &part.action {
+            TableAction::AddColumn { column, .. } => self.add_column(table, column),
+            TableAction::DropColumn { column, .. } => {
+                let message = format!(
+                    "Clients that still use {column} fail immediately, dependent indexes and views are dropped, and the data \
+                     is lost. The lock is brief."
+                );
+                self.danger(table, "H13", message, String::new());
+                let parents: Vec<Name> = self
+                    .catalog
+                    .table(table)
+                    .into_iter()
+                    .flat_map(|entry| &entry.constraints)
+                    .filter_map(|constraint| match &constraint.kind {
+                        ConstraintKind::ForeignKey { columns, parent, .. } if columns.contains(column) => {
+                            Some(parent.clone())
+                        }
+                        _ => None,
+                    })
+                    .collect();
+                for parent in parents {
+                    self.lock(&parent, AccessExclusive);
+                }
+                Effect::brief(AccessExclusive)
+            }
+            TableAction::SetDefault(_)
+            | TableAction::DropDefault(_)
+            | TableAction::DropExpression(_)
+            | TableAction::AddIdentity(_)
+            | TableAction::DropIdentity(_) => Effect::brief(AccessExclusive),
+            TableAction::SetIdentity { column, restart } => {
+                if *restart {
+                    let message = format!(
+                        "The identity sequence of {column} restarts under a lock that blocks reads and writes. It may generate \
+                         values that are already in use."
+                    );
+                    self.add_relation_finding(table, "H72", Severity::Warning, message, String::new());
+                }
+                Effect::brief(AccessExclusive)
+            }
+            TableAction::SetNotNull(column) => self.set_not_null(table, column),
+            TableAction::DropNotNull(column) => {
+                let message =
+                    format!("Clients that expect a value in {column} may now read NULL. The lock is brief.");
+                self.add_relation_finding(table, "H22", Severity::Advice, message, String::new());
+                Effect::brief(AccessExclusive)
+            }
+            TableAction::SetType {
+                column,
+                ty,
+                collation,
+                using,
+            } => self.set_type(table, column, ty, collation.as_deref(), using.as_ref(), &part.sql),
+            TableAction::SetExpression { column, value } => {
+                let message = format!(
+                    "Changing the expression of {column} rewrites the table while reads and writes are blocked."
+                );
+                let safe = self.replace_generated_column(table, column, value);
+                self.danger(table, "H31", message, safe);
+                Effect::rewriting()
+            }
+            TableAction::SetStatistics(_) | TableAction::ClusterOn => Effect::brief(ShareUpdateExclusive),
+            TableAction::SetColumnOptions(_) => Effect::brief(ShareUpdateExclusive),
+            TableAction::SetOptions(names) => {
+                let weak = names.iter().all(|name| name != "user_catalog_table");
+                if weak {
+                    Effect::brief(ShareUpdateExclusive)
+                } else {
+                    self.report_brief_lock(table);
+                    Effect::brief(AccessExclusive)
+                }
+            }
+            TableAction::SetStorage(_)
+            | TableAction::SetCompression(_)
+            | TableAction::ReplicaIdentity(_)
+            | TableAction::RowSecurity
+            | TableAction::Rule
+            | TableAction::Owner => {
+                self.report_brief_lock(table);
+                Effect::brief(AccessExclusive)
+            }
+            TableAction::Trigger => {
+                let message = format!(
+                    "Writes to {table} are blocked while the statement waits for or holds its lock; reads are not. Enabling or \
+                     disabling a trigger changes which rules are enforced."
+                );
+                self.add_relation_finding(table, "H54", Severity::Warning, message, String::new());
+                Effect::brief(ShareRowExclusive)
+            }
+            TableAction::AddConstraint(constraint) => self.add_constraint(table, constraint),
+            TableAction::ValidateConstraint(name) => self.validate(table, name),
+            TableAction::DropConstraint { name, .. } => self.drop_constraint(table, name),
+            TableAction::AlterConstraint { name, enforced } => self.alter_constraint(table, name, *enforced),
+            TableAction::RenameConstraint { .. } => Effect::brief(AccessExclusive),
+            TableAction::RenameColumn { from, to } => {
+                let safe = format!(
+                    "{EXPAND_HINT}\n-- Manually: a view provides both names while applications migrate.\n\
+                     CREATE VIEW {} AS SELECT *, {} AS {} FROM {table};",
+                    table.in_same_schema(identifier::with_suffix(&table.name, &format!("_with_{to}"))),
+                    quote(from),
+                    quote(to)
+                );
+                self.report_old_name_break(table, "renamed", safe);
+                Effect::brief(AccessExclusive)
+            }
+            TableAction::Rename(to) => {
+                let safe = format!(
+                    "{EXPAND_HINT}\n-- Manually: create an updatable view with the new name; the table keeps its name.\n\
+                     CREATE VIEW {} AS SELECT * FROM {table};",
+                    table.in_same_schema(to.clone())
+                );
+                self.report_old_name_break(table, "renamed", safe);
+                Effect::brief(AccessExclusive)
+            }
+            TableAction::SetSchema(_) => {
+                self.report_old_name_break(table, "moved", String::new());
+                Effect::brief(AccessExclusive)
+            }
+            TableAction::AttachPartition { child, bound, .. } => self.attach(table, child, bound),
+            TableAction::DetachPartition {
+                child,
+                concurrently,
+                finalize,
+            } => self.detach(table, child, *concurrently, *finalize),
+            TableAction::SetLogged(_) | TableAction::SetAccessMethod(_) | TableAction::SetTablespace(_) => {
+                let message = format!(
+                    "All of {table} is copied to a new file while reads and writes are blocked, and the copy is written to \
+                     WAL."
+                );
+                let safe = format!(
+                    "-- Create a new table, fill it in batches, and swap the tables in one short transaction.\n\
+                     CREATE TABLE {} (LIKE {table} INCLUDING ALL);",
+                    table.in_same_schema(identifier::with_suffix(&table.name, "_new"))
+                );
+                self.danger(table, "H51", message, safe);
+                Effect::rewriting()
+            }
+            TableAction::Inherit { parent, .. } => {
+                let parent = self.catalog.resolve(parent);
+                self.lock(&parent, ShareUpdateExclusive);
+                Effect::brief(AccessExclusive)
+            }
+            TableAction::Other => Effect::brief(AccessExclusive),
+        }
+    }
+
+    fn report_brief_lock(&mut self, table: &Name) {
+        let message = format!(
+            "The statement needs a brief ACCESS EXCLUSIVE lock on {table}, and other queries queue behind it while it waits \
+             for running transactions."
+        );
+        self.add_relation_finding(
+            table,
+            "H53",
+            Severity::Advice,
+            message,
+            "SET lock_timeout = '100ms'; -- and try again".to_owned(),
+        );
+    }
+
+    pub(super) fn lock_for_reading(&mut self, relations: &[Name]) {
+        for relation in relations {
+            let relation = self.catalog.resolve(relation);
+            self.lock(&relation, AccessShare);
+            let view_sources: Vec<Name> = self
+                .catalog
+                .table(&relation)
+                .map(|entry| entry.reads.clone())
+                .unwrap_or_default();
+            for name in view_sources {
+                self.lock(&name, AccessShare);
+            }
+        }
+    }
+}
+
+fn reaches_children(action: &TableAction) -> bool {
+    matches!(
+        action,
+        TableAction::AddColumn { .. }
+            | TableAction::DropColumn { .. }
+            | TableAction::SetType { .. }
+            | TableAction::SetNotNull(_)
+            | TableAction::AddConstraint(_)
+            | TableAction::DropConstraint { .. }
+            | TableAction::RenameColumn { .. }
+            | TableAction::Trigger
+    )
+}

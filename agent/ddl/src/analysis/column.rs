@@ -1,0 +1,269 @@
+//! Analyzes ADD COLUMN and SET NOT NULL.
+
+use super::alter::Effect;
+use super::lock::LockMode::{AccessExclusive, ShareRowExclusive};
+use super::safe_sql::Replacement;
+use super::{Analyzer, Severity};
+use crate::catalog::Table;
+use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, quote};
+
+enum Volatility {
+    NonVolatile,
+    Volatile,
+    Unknown(String),
+}
+
+impl Analyzer<'_> {
+    fn volatility(&self, expr: &Expr) -> Volatility {
+        let mut unknown = None;
+        for call in &expr.calls {
+            match self.catalog.volatile(call) {
+                Some(true) => return Volatility::Volatile,
+                Some(false) => {}
+                None => unknown = Some(call.clone()),
+            }
+        }
+        unknown.map_or(Volatility::NonVolatile, Volatility::Unknown)
+    }
+
+    pub(super) fn add_column(&mut self, table: &Name, column: &Column) -> Effect {
+        let mut effect = Effect::brief(AccessExclusive);
+        let name = &column.name;
+        let ty = &column.ty;
+        let mut has_value = column.default.as_ref().is_some_and(|default| !default.is_null());
+        let mut dangers: Vec<(&'static str, String)> = Vec::new();
+        let mut costly_default = false;
+        if let Some(default) = &column.default {
+            let rewrite = match self.volatility(default) {
+                Volatility::NonVolatile => None,
+                Volatility::Volatile => Some(format!(
+                    "{} is evaluated for each row, so the table and all its indexes are rewritten while reads and writes are \
+                     blocked.",
+                    default.sql
+                )),
+                Volatility::Unknown(function) => Some(format!(
+                    "The volatility of {function}() is unknown. If it is volatile (the default for functions), the table is \
+                     rewritten while reads and writes are blocked."
+                )),
+            };
+            if let Some(message) = rewrite {
+                dangers.push(("H03", message));
+                costly_default = true;
+                effect = Effect::rewriting();
+            }
+        }
+        match &column.generated {
+            _ if ty.is_serial() || column.generated == Some(Generated::Identity) => {
+                has_value = true;
+                let message = "Every row gets a value from a sequence, so the table is rewritten while reads and writes are \
+                    blocked. Adding a plain column and then setting a default avoids the rewrite.".to_string();
+                dangers.push(("H04", message));
+                effect = Effect::rewriting();
+            }
+            Some(Generated::Stored(_)) => {
+                has_value = true;
+                let message = format!(
+                    "The value of {name} is computed and stored for every row, so the table is rewritten while reads and \
+                     writes are blocked."
+                );
+                dangers.push(("H05", message));
+                effect = Effect::rewriting();
+            }
+            Some(Generated::Virtual(_)) => has_value = true,
+            _ => {}
+        }
+        if let Some(domain) = self.catalog.domain_of(ty) {
+            if domain.constrained {
+                let message = format!(
+                    "{ty} is a domain with constraints, so PostgreSQL rewrites the table to check them while reads and writes \
+                     are blocked."
+                );
+                dangers.push(("H11", message));
+                effect = Effect::rewriting();
+            }
+        } else if !self.catalog.complete && !is_built_in(ty) && !ty.array {
+            let message = format!(
+                "Type {ty} is unknown. If it is a domain with a constraint, the table is rewritten. Use --schema to check."
+            );
+            self.add_relation_finding(table, "H11", Severity::Advice, message, String::new());
+        }
+        if ty.base == "json" {
+            let message = "Type json has no equality operator, so SELECT DISTINCT, GROUP BY and UNION on this column fail. Use jsonb."
+                .to_owned();
+            let safe = format!("ALTER TABLE {table} ADD COLUMN {} jsonb;", quote(name));
+            self.add_relation_finding(table, "H12", Severity::Warning, message, safe);
+        }
+        for constraint in &column.constraints {
+            match &constraint.kind {
+                ConstraintKind::NotNull { .. }
+                    if !has_value || matches!(column.generated, Some(Generated::Virtual(_))) =>
+                {
+                    let message = format!(
+                        "Column {name} has no default, so the NOT NULL check, which blocks reads and writes, fails if the \
+                         table has any rows."
+                    );
+                    dangers.push(("H02", message));
+                    effect.scan = true;
+                }
+                ConstraintKind::Check(_) => {
+                    let message =
+                        "The CHECK constraint is validated against every row while reads and writes are blocked."
+                            .to_owned();
+                    dangers.push(("H07", message));
+                    effect.scan = true;
+                }
+                ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
+                    let message =
+                        "The constraint's index is built while reads and writes are blocked.".to_owned();
+                    dangers.push(("H08", message));
+                    effect.scan = true;
+                }
+                ConstraintKind::ForeignKey { parent, .. } => {
+                    let parent = self.catalog.resolve(parent);
+                    self.lock(&parent, ShareRowExclusive);
+                    if has_value {
+                        let message = format!(
+                            "Every row immediately references {parent}, and validation blocks reads and writes on {table} and \
+                             writes on {parent}."
+                        );
+                        dangers.push(("H10", message));
+                        effect.scan = true;
+                        self.scan_for_foreign_key(table, &parent);
+                    } else {
+                        let message = format!(
+                            "The statement holds a lock on {table} while waiting for {parent}. It can deadlock with a \
+                             transaction that locks them in the opposite order."
+                        );
+                        self.add_relation_finding(table, "H09", Severity::Warning, message, String::new());
+                    }
+                    self.check_foreign_key_index(table, std::slice::from_ref(name));
+                }
+                _ => {}
+            }
+        }
+        if !dangers.is_empty() {
+            let safe = self.column_in_steps(table, column, costly_default);
+            for (rule, message) in dangers {
+                self.danger(table, rule, message, safe.clone());
+            }
+        }
+        if let Some(publication) = self.catalog.publication_of(table).map(str::to_owned) {
+            let message = format!(
+                "{table} is published by {publication}, and replication stops until the subscriber also has column {name}. Add \
+                 the column on the subscriber first."
+            );
+            self.add_relation_finding(table, "H79", Severity::Warning, message, String::new());
+        }
+        effect
+    }
+
+    pub(super) fn set_not_null(&mut self, table: &Name, column: &str) -> Effect {
+        let entry = self.catalog.table(table);
+        let not_valid = entry.is_some_and(|entry| {
+            entry.constraints.iter().any(|constraint| {
+                constraint.not_valid
+                    && matches!(&constraint.kind, ConstraintKind::NotNull { column: named } if named == column)
+            })
+        });
+        if entry.is_some_and(|entry| proves_not_null(entry, column)) {
+            return Effect::brief(AccessExclusive);
+        }
+        let mut effect = Effect::scanning(AccessExclusive);
+        if not_valid && self.context.version >= 18 {
+            let message = format!(
+                "The statement validates the existing NOT NULL constraint on {column} while reads and writes are blocked. \
+                 VALIDATE CONSTRAINT does not block them."
+            );
+            let name = entry
+                .and_then(|entry| {
+                    entry
+                        .constraints
+                        .iter()
+                        .find(|other| matches!(&other.kind, ConstraintKind::NotNull { column: named } if named == column))
+                })
+                .and_then(|constraint| constraint.name.clone())
+                .unwrap_or_else(|| format!("{}_{column}_not_null", table.name));
+            self.danger(
+                table,
+                "H19",
+                message,
+                self.alter(table, &[format!("VALIDATE CONSTRAINT {}", quote(&name))]),
+            );
+        } else {
+            let message =
+                format!("{table} is scanned for NULL values in {column} while reads and writes are blocked.");
+            let recipe = self.not_null(table, column);
+            self.danger(table, "H17", message, self.statements(table, &recipe).join("\n"));
+            effect.replacement = Replacement::SafeSql(recipe);
+        }
+        effect
+    }
+}
+
+fn proves_not_null(table: &Table, column: &str) -> bool {
+    table.is_not_null(column)
+        || table.constraints.iter().any(|constraint| {
+            !constraint.not_valid
+                && !constraint.not_enforced
+                && matches!(&constraint.kind, ConstraintKind::Check(expr) if expr.is_not_null_test_of(column))
+        })
+}
+
+fn is_built_in(ty: &TypeName) -> bool {
+    const BUILTIN_TYPES: &[&str] = &[
+        "int2",
+        "int4",
+        "int8",
+        "float4",
+        "float8",
+        "numeric",
+        "bool",
+        "text",
+        "varchar",
+        "bpchar",
+        "bit",
+        "varbit",
+        "timestamp",
+        "timestamptz",
+        "time",
+        "timetz",
+        "date",
+        "interval",
+        "json",
+        "jsonb",
+        "uuid",
+        "bytea",
+        "inet",
+        "cidr",
+        "macaddr",
+        "macaddr8",
+        "money",
+        "xml",
+        "tsvector",
+        "tsquery",
+        "point",
+        "line",
+        "lseg",
+        "box",
+        "path",
+        "polygon",
+        "circle",
+        "oid",
+        "name",
+        "citext",
+        "hstore",
+        "int4range",
+        "int8range",
+        "numrange",
+        "tsrange",
+        "tstzrange",
+        "daterange",
+        "serial",
+        "bigserial",
+        "smallserial",
+        "pg_lsn",
+        "regclass",
+        "",
+    ];
+    BUILTIN_TYPES.contains(&ty.base.as_str())
+}

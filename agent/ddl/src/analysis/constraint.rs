@@ -1,0 +1,315 @@
+//! Analyzes adding, validating, altering and dropping constraints.
+
+use super::alter::Effect;
+use super::lock::LockMode::{
+    AccessExclusive, AccessShare, RowShare, ShareRowExclusive, ShareUpdateExclusive,
+};
+use super::safe_sql::{Replacement, SafeSql};
+use super::{Analyzer, Severity};
+use crate::model::{Constraint, ConstraintKind, Name, identifier, quote, quote_list};
+
+impl Analyzer<'_> {
+    pub(super) fn add_constraint(&mut self, table: &Name, constraint: &Constraint) -> Effect {
+        match &constraint.kind {
+            ConstraintKind::Check(_) => {
+                if constraint.not_enforced {
+                    let message =
+                        "A NOT ENFORCED constraint checks nothing, and such a CHECK constraint cannot be validated later."
+                            .to_owned();
+                    self.add_relation_finding(table, "H34", Severity::Advice, message, String::new());
+                    return Effect::brief(AccessExclusive);
+                }
+                if constraint.not_valid {
+                    return Effect::brief(AccessExclusive);
+                }
+                let message = format!("Every row of {table} is checked while reads and writes are blocked.");
+                Effect {
+                    replacement: self.report_blocking_validation(table, "H33", message, constraint),
+                    ..Effect::scanning(AccessExclusive)
+                }
+            }
+            ConstraintKind::NotNull { column } => {
+                let proven = self
+                    .catalog
+                    .table(table)
+                    .is_some_and(|entry| entry.is_not_null(column));
+                if constraint.not_valid || proven {
+                    return Effect::brief(AccessExclusive);
+                }
+                let message = format!(
+                    "{table} is scanned for NULL values in {column} while reads and writes are blocked."
+                );
+                let mut instead = self.report_blocking_validation(table, "H21", message, constraint);
+                if self.context.version < 18 {
+                    instead = Replacement::Unavailable("ADD CONSTRAINT ... NOT NULL requires PostgreSQL 18");
+                }
+                Effect {
+                    replacement: instead,
+                    ..Effect::scanning(AccessExclusive)
+                }
+            }
+            ConstraintKind::ForeignKey { columns, parent, .. } => {
+                let parent = self.catalog.resolve(parent);
+                self.lock(&parent, ShareRowExclusive);
+                self.check_foreign_key_index(table, columns);
+                // Before PostgreSQL 18, a partitioned table cannot have a NOT VALID foreign key.
+                let per_partition = self.catalog.partitioned(table) && self.context.fix_version < 18;
+                if constraint.not_valid || constraint.not_enforced {
+                    if per_partition && constraint.not_valid && self.context.version < 18 {
+                        let message = format!(
+                            "{table} is partitioned and does not support NOT VALID foreign keys before PostgreSQL 18. Add the \
+                             key to each partition as NOT VALID, validate it, then add it to the parent."
+                        );
+                        let safe = self.partitioned_foreign_key_sql(table, constraint).join("\n");
+                        self.danger(table, "H37", message, safe);
+                    }
+                    return Effect::brief(ShareRowExclusive);
+                }
+                let message = format!(
+                    "Every row of {table} is checked against {parent} while writes to both tables are blocked; both locks \
+                     first wait for open transactions."
+                );
+                self.scan_for_foreign_key(table, &parent);
+                let instead = if per_partition {
+                    let safe = self.partitioned_foreign_key_sql(table, constraint).join("\n");
+                    self.danger(table, "H36", message, safe);
+                    Replacement::Unavailable(
+                        "partitioned tables do not support NOT VALID foreign keys before PostgreSQL 18",
+                    )
+                } else {
+                    self.report_blocking_validation(table, "H36", message, constraint)
+                };
+                Effect {
+                    replacement: instead,
+                    ..Effect::scanning(ShareRowExclusive)
+                }
+            }
+            ConstraintKind::Unique { index: Some(_), .. } => Effect::brief(AccessExclusive),
+            ConstraintKind::Unique { .. } => self.add_key_with_new_index(table, constraint),
+            ConstraintKind::PrimaryKey { index, .. } => match index {
+                Some(index) => self.add_primary_key_using_index(table, index),
+                None => self.add_key_with_new_index(table, constraint),
+            },
+            ConstraintKind::Exclude { .. } => {
+                let message = format!(
+                    "The index of an exclusion constraint cannot be built concurrently, so the build blocks reads and writes \
+                     on {table}. Use a new table with the constraint, or a trigger."
+                );
+                let safe = format!(
+                    "CREATE TABLE {} (LIKE {table} INCLUDING ALL); -- add the constraint, fill in batches, then swap the tables",
+                    table.in_same_schema(identifier::with_suffix(&table.name, "_new"))
+                );
+                self.danger(table, "H44", message, safe);
+                Effect::scanning(AccessExclusive)
+            }
+        }
+    }
+
+    /// Reports a constraint that is validated immediately, and returns the NOT VALID alternative.
+    fn report_blocking_validation(
+        &mut self,
+        table: &Name,
+        rule: &'static str,
+        message: String,
+        constraint: &Constraint,
+    ) -> Replacement {
+        let recipe = self.not_valid_first(table, constraint);
+        let safe = self.statements(table, &recipe).join("\n");
+        self.danger(table, rule, message, safe);
+        Replacement::SafeSql(recipe)
+    }
+
+    fn add_key_with_new_index(&mut self, table: &Name, constraint: &Constraint) -> Effect {
+        let message = format!("Building the constraint's index blocks reads and writes on {table}.");
+        let (safe, instead) = match self.key_with_concurrent_index(table, constraint) {
+            Ok(recipe) => (self.statements(table, &recipe), Replacement::SafeSql(recipe)),
+            Err(why) if self.catalog.partitioned(table) => {
+                (self.partitioned_key_sql(table, constraint), Replacement::Unavailable(why))
+            }
+            Err(why) => (Vec::new(), Replacement::Unavailable(why)),
+        };
+        self.danger(table, "H41", message, safe.join("\n"));
+        Effect {
+            replacement: instead,
+            ..Effect::scanning(AccessExclusive)
+        }
+    }
+
+    fn add_primary_key_using_index(&mut self, table: &Name, index: &str) -> Effect {
+        let entry = self.catalog.table(table);
+        let keys = self
+            .catalog
+            .indexes
+            .get(&table.in_same_schema(index))
+            .map(|index| index.keys.clone());
+        let (Some(entry), Some(keys)) = (entry, keys) else {
+            let message =
+                "If an indexed column is nullable, the table is scanned while reads and writes are blocked. Make the columns \
+                 NOT NULL first, or use --schema to check."
+                    .to_owned();
+            self.add_relation_finding(table, "H43", Severity::Warning, message, String::new());
+            return Effect::brief(AccessExclusive);
+        };
+        let nullable: Vec<String> = keys
+            .into_iter()
+            .flatten()
+            .filter(|column| !entry.is_not_null(column))
+            .collect();
+        if nullable.is_empty() {
+            return Effect::brief(AccessExclusive);
+        }
+        let message = format!(
+            "{} may be NULL, so the table is scanned while reads and writes are blocked.",
+            nullable.join(", ")
+        );
+        let mut safe = Vec::new();
+        for column in &nullable {
+            let recipe = self.not_null(table, column);
+            safe.extend(self.statements(table, &recipe));
+        }
+        safe.push(format!(
+            "ALTER TABLE {table} ADD PRIMARY KEY USING INDEX {};",
+            quote(index)
+        ));
+        self.danger(table, "H43", message, safe.join("\n"));
+        Effect::scanning(AccessExclusive)
+    }
+
+    /// Applies H80: without an index on a foreign key, each DELETE in the referenced table scans the referencing table.
+    pub(super) fn check_foreign_key_index(&mut self, table: &Name, columns: &[String]) {
+        if !self.catalog.complete {
+            return;
+        }
+        let indexed = self.catalog.indexes_of(table).any(|(_, index)| {
+            index.predicate.is_none()
+                && columns
+                    .iter()
+                    .zip(&index.keys)
+                    .all(|(column, key)| key.as_ref() == Some(column))
+                && index.keys.len() >= columns.len()
+        });
+        if !indexed {
+            let list = columns.join(", ");
+            let message = format!(
+                "No index begins with {list}, so each DELETE or key update in the referenced table scans {table}."
+            );
+            let safe = if self.catalog.partitioned(table) {
+                let name = self
+                    .catalog
+                    .choose_name(table, &columns.join("_"), "idx", &self.names);
+                let definition = format!("({})", quote_list(columns));
+                self.partitioned_index_sql(&name, table, false, &columns.join("_"), &definition)
+                    .join("\n")
+            } else {
+                format!("CREATE INDEX CONCURRENTLY ON {table} ({});", quote_list(columns))
+            };
+            self.add_relation_finding(table, "H80", Severity::Advice, message, safe);
+        }
+    }
+
+    pub(super) fn validate(&mut self, table: &Name, name: &str) -> Effect {
+        if let Some(Constraint {
+            kind: ConstraintKind::ForeignKey { parent, .. },
+            ..
+        }) = self.catalog.constraint(table, name)
+        {
+            self.lock(&parent.clone(), RowShare);
+        }
+        // Validation scans the table, but blocks neither reads nor writes.
+        Effect::brief(ShareUpdateExclusive)
+    }
+
+    pub(super) fn drop_constraint(&mut self, table: &Name, name: &str) -> Effect {
+        let found = self.catalog.constraint(table, name).cloned();
+        let looks_like_key = found.is_none() && (name.ends_with("_fkey") || name.starts_with("fk_"));
+        if let Some(Constraint {
+            kind: ConstraintKind::ForeignKey { parent, .. },
+            ..
+        }) = found
+        {
+            self.lock(&parent, AccessExclusive);
+            let message = format!(
+                "The statement needs ACCESS EXCLUSIVE locks on {table} and {parent}, and blocks reads and writes on both while \
+                 it waits for or holds them."
+            );
+            let safe = format!(
+                "SET lock_timeout = '100ms';\nBEGIN;\nLOCK TABLE {parent} IN ACCESS EXCLUSIVE MODE;\nALTER TABLE {table} \
+                 DROP CONSTRAINT {};\nCOMMIT;",
+                quote(name)
+            );
+            self.danger(table, "H39", message, safe);
+        } else if looks_like_key {
+            let message = format!(
+                "{name} looks like a foreign key, and dropping one also takes an ACCESS EXCLUSIVE lock on the referenced \
+                 table. Use --schema to identify that table."
+            );
+            self.add_relation_finding(table, "H39", Severity::Warning, message, String::new());
+        }
+        Effect::brief(AccessExclusive)
+    }
+
+    pub(super) fn alter_constraint(&mut self, table: &Name, name: &str, enforced: Option<bool>) -> Effect {
+        let parent = match self.catalog.constraint(table, name).map(|found| &found.kind) {
+            Some(ConstraintKind::ForeignKey { parent, .. }) => Some(parent.clone()),
+            _ => None,
+        };
+        match enforced {
+            Some(true) => {
+                let message = format!(
+                    "Enforcing {name} again checks every row of {table} while reads and writes are blocked. To avoid this, add \
+                     a new constraint as NOT VALID and then validate it."
+                );
+                let found = self.catalog.constraint(table, name).cloned();
+                let safe = found.map_or_else(String::new, |found| {
+                    let recipe = self.recreate_constraint(table, &found);
+                    self.statements(table, &recipe).join("\n")
+                });
+                self.danger(table, "H40", message, safe);
+                if let Some(parent) = parent {
+                    self.lock(&parent, ShareRowExclusive);
+                    self.scan_for_foreign_key(table, &parent);
+                }
+                Effect::scanning(AccessExclusive)
+            }
+            Some(false) => {
+                if let Some(parent) = parent {
+                    self.lock(&parent, AccessExclusive);
+                }
+                let message = format!(
+                    "Constraint {name} is no longer checked, and enforcing it again requires a table scan."
+                );
+                self.add_relation_finding(table, "H40", Severity::Warning, message, String::new());
+                Effect::brief(AccessExclusive)
+            }
+            None => Effect::brief(AccessExclusive),
+        }
+    }
+
+    /// Returns SQL that drops a constraint and adds it again as NOT VALID in one statement, and then validates it
+    /// without blocking.
+    pub(super) fn recreate_constraint(&mut self, table: &Name, constraint: &Constraint) -> SafeSql {
+        let mut recipe = self.not_valid_first(table, constraint);
+        let name = self.catalog.constraint_name(table, constraint, &self.names);
+        recipe
+            .actions
+            .insert(0, format!("DROP CONSTRAINT {}", quote(&name)));
+        recipe
+    }
+
+    pub(super) fn report_transaction_block(&mut self, relation: &Name, what: &str) {
+        let message = format!(
+            "{what} cannot run inside a transaction block. Run it separately, outside BEGIN and COMMIT.{}",
+            self.context.tool_hint
+        );
+        let severity = if self.context.tool_version_dependent {
+            Severity::Warning
+        } else {
+            Severity::Danger
+        };
+        self.add_relation_finding(relation, "H77", severity, message, String::new());
+    }
+
+    pub(super) fn read_lock(&mut self, relation: &Name) {
+        self.lock(relation, AccessShare);
+    }
+}

@@ -1,0 +1,599 @@
+//! Analyzes all statements other than ALTER TABLE, CREATE TABLE, CREATE INDEX and DROP.
+
+use super::lock::LockMode::{
+    AccessExclusive, AccessShare, Exclusive, RowExclusive, RowShare, Share, ShareRowExclusive,
+    ShareUpdateExclusive,
+};
+use super::{Analyzer, LockMode, Severity};
+use crate::batches;
+use crate::catalog::Kind;
+use crate::catalog::functions::function_kind;
+use crate::model::{
+    StatementKind, ConstraintKind, DomainAction, IndexAction, Name, ReindexTarget, SequenceAction, Statement, TypeAction, quote,
+};
+use crate::parse::insert_concurrently as concurrently_done;
+
+impl Analyzer<'_> {
+    pub(super) fn other(&mut self, statement: &Statement, kind: &StatementKind) {
+        match kind {
+            StatementKind::AlterIndex { index, what } => self.alter_index(index, what),
+            StatementKind::Reindex {
+                target,
+                name,
+                concurrently,
+            } => self.reindex(*target, name.as_ref(), *concurrently, statement),
+            StatementKind::Repack {
+                command,
+                tables,
+                concurrently,
+            } => self.repack(command, tables, *concurrently),
+            StatementKind::Truncate { tables, cascade } => self.truncate(tables, *cascade),
+            StatementKind::RefreshView {
+                view,
+                concurrently,
+                with_data,
+            } => self.refresh(view, *concurrently, *with_data, statement),
+            StatementKind::CreateView {
+                view,
+                or_replace,
+                reads,
+                ..
+            } => {
+                self.lock_for_reading(reads);
+                let view = self.catalog.qualify_new(view);
+                if *or_replace && self.catalog.table(&view).is_some() {
+                    self.lock(&view, AccessExclusive);
+                }
+                if *or_replace && (!self.catalog.complete || self.catalog.table(&view).is_some()) {
+                    let message = format!(
+                        "If {view} exists, replacing it needs a brief ACCESS EXCLUSIVE lock, and queries on the view queue behind it."
+                    );
+                    self.add_relation_finding(&view, "H68", Severity::Advice, message, String::new());
+                }
+            }
+            StatementKind::CreateSequence {
+                owned_by: Some(table),
+                ..
+            } => {
+                let table = self.catalog.resolve(table);
+                self.lock(&table, AccessShare);
+            }
+            StatementKind::AlterSequence { sequence, what } => {
+                let sequence = self.catalog.resolve(sequence);
+                let (mode, finding) = match what {
+                    SequenceAction::Rename(_) => (
+                        AccessExclusive,
+                        "renamed: clients that use the old name fail immediately",
+                    ),
+                    SequenceAction::Other => (AccessExclusive, ""),
+                    SequenceAction::OwnedBy(_) => (ShareRowExclusive, ""),
+                    SequenceAction::Options => (
+                        ShareRowExclusive,
+                        "altered: calls to nextval() wait until the transaction commits",
+                    ),
+                };
+                self.lock(&sequence, mode);
+                if let SequenceAction::OwnedBy(Some(table)) = what {
+                    let table = self.catalog.resolve(table);
+                    self.lock(&table, AccessShare);
+                }
+                if !finding.is_empty() {
+                    let message = format!("{sequence} is {finding}.");
+                    self.add_relation_finding(&sequence, "H72", Severity::Warning, message, String::new());
+                }
+            }
+            StatementKind::CreateTrigger { table, .. } => {
+                let table = self.catalog.resolve(table);
+                for relation in self.tree(&table, false) {
+                    self.lock(&relation, ShareRowExclusive);
+                }
+                let message = format!(
+                    "Writes to {table} are blocked while the statement waits for or holds its lock; reads are not. After the \
+                     commit, every write runs the trigger."
+                );
+                self.add_relation_finding(
+                    &table,
+                    "H54",
+                    Severity::Warning,
+                    message,
+                    "SET lock_timeout = '100ms'; -- and try again".to_owned(),
+                );
+            }
+            StatementKind::TableProperty { what, table, name } => {
+                let table = self.catalog.resolve(table);
+                let tree = *what == "DROP TRIGGER";
+                for relation in self.tree(&table, !tree) {
+                    self.lock(&relation, AccessExclusive);
+                }
+                let rule = if *what == "DROP TRIGGER" { "H55" } else { "H53" };
+                let severity = if rule == "H55" {
+                    Severity::Warning
+                } else {
+                    Severity::Advice
+                };
+                let message = format!(
+                    "{what} {name} needs a brief ACCESS EXCLUSIVE lock on {table}, and other queries queue behind it while it \
+                     waits for running transactions."
+                );
+                self.add_relation_finding(
+                    &table,
+                    rule,
+                    severity,
+                    message,
+                    "SET lock_timeout = '100ms'; -- and try again".to_owned(),
+                );
+            }
+            StatementKind::AlterDomain { domain, what } => self.alter_domain(domain, what),
+            StatementKind::AlterType { name, what } => self.alter_type(name, what),
+            StatementKind::Publication {
+                name,
+                tables,
+                all_tables,
+                ..
+            } => {
+                for table in tables {
+                    let table = self.catalog.resolve(table);
+                    self.lock(&table, ShareUpdateExclusive);
+                }
+                if *all_tables || !tables.is_empty() {
+                    let message = format!(
+                        "Publication {name} takes a lock on each table that blocks VACUUM, VALIDATE and CREATE INDEX \
+                         CONCURRENTLY, and later DDL on these tables must be applied to the subscribers first."
+                    );
+                    self.add_finding("H69", Severity::Warning, message, String::new());
+                }
+            }
+            StatementKind::CreateStatistics { table: Some(table) } | StatementKind::Comment { table: Some(table) } => {
+                let table = self.catalog.resolve(table);
+                self.lock(&table, ShareUpdateExclusive);
+            }
+            StatementKind::Analyze { tables } | StatementKind::Vacuum { tables } => {
+                for table in tables {
+                    let table = self.catalog.resolve(table);
+                    self.lock(&table, ShareUpdateExclusive);
+                }
+            }
+            StatementKind::Grant { tables } if self.context.version >= 18 => {
+                for table in tables {
+                    let table = self.catalog.resolve(table);
+                    self.lock(&table, AccessShare);
+                }
+            }
+            StatementKind::Insert { table, reads, .. } => {
+                self.lock_for_reading(reads);
+                self.lock_relation(table, RowExclusive);
+            }
+            StatementKind::Copy {
+                table: Some(table),
+                into,
+            } => self.lock_relation(table, if *into { RowExclusive } else { AccessShare }),
+            StatementKind::Query {
+                reads,
+                locking,
+                calls,
+                ..
+            } => {
+                // Built-in functions do not change the schema, and IMMUTABLE or STABLE functions change nothing.
+                let may_have_effects = |function: &&String| {
+                    function_kind(function).is_none() && self.catalog.volatile(function) != Some(false)
+                };
+                if let Some(function) = calls.iter().find(may_have_effects) {
+                    let message = format!(
+                        "The effects of {function} cannot be analyzed: if it changes the schema or many rows, its locks, \
+                         rewrites and scans are unknown. Use `pgctl ddl plan` to trace it on a copy of the schema."
+                    );
+                    self.add_finding("H74", Severity::Advice, message, String::new());
+                }
+                self.lock_for_reading(reads);
+                if *locking {
+                    for table in reads {
+                        let table = self.catalog.resolve(table);
+                        self.lock(&table, RowShare);
+                    }
+                }
+            }
+            StatementKind::Update { table, filtered, .. } | StatementKind::Delete { table, filtered } => {
+                self.change_rows(table, *filtered, statement);
+            }
+            StatementKind::LockTable { tables, mode } => self.lock_table(tables, mode),
+            StatementKind::With { changes, query } => {
+                for kind in changes.iter().chain([&**query]) {
+                    self.other(statement, kind);
+                }
+            }
+            StatementKind::RenameSchema { from, to } => self.rename_schema(from, to),
+            StatementKind::MoveAllInTablespace { what, tablespace } => {
+                let message = format!(
+                    "All {what} in {tablespace} are locked together and copied in turn. Reads and writes are blocked until the \
+                     last copy completes, so move them one by one."
+                );
+                self.add_finding("H51", Severity::Danger, message, String::new());
+                self.analysis.rewrites.insert(Name::plain(tablespace));
+                self.analysis.scans.insert(Name::plain(tablespace));
+            }
+            StatementKind::Opaque { what } => {
+                let message = format!(
+                    "The effects of {what} cannot be analyzed, so its locks, rewrites and scans are unknown. Write the \
+                     statements out, or trace it on a copy of the schema."
+                );
+                self.add_finding("H74", Severity::Warning, message, String::new());
+            }
+            _ => {}
+        }
+    }
+
+    fn rename_schema(&mut self, from: &str, to: &str) {
+        let mut members = self.catalog.in_schema(from).peekable();
+        let unused = if members.peek().is_some() {
+            members.all(|name| self.catalog.is_new(name))
+        } else {
+            self.catalog.complete
+        };
+        if !unused {
+            let message = format!(
+                "Schema {from} becomes {to} at commit. Clients that still refer to {from}, directly or through search_path, \
+                 then fail."
+            );
+            self.add_finding("H14", Severity::Danger, message, String::new());
+        }
+    }
+
+    fn lock_relation(&mut self, table: &Name, mode: LockMode) {
+        let table = self.catalog.resolve(table);
+        self.lock(&table, mode);
+    }
+
+    fn alter_index(&mut self, index: &Name, what: &IndexAction) {
+        let index = self.catalog.resolve(index);
+        let table = self.catalog.indexes.get(&index).map(|known| known.table.clone());
+        match what {
+            IndexAction::Rename(_) | IndexAction::SetOptions | IndexAction::SetStatistics => {
+                self.lock(&index, ShareUpdateExclusive)
+            }
+            IndexAction::Attach(child) => {
+                let child = self.catalog.resolve(child);
+                self.lock(&index, ShareUpdateExclusive);
+                self.lock(&child, AccessExclusive);
+                let tables = [
+                    table,
+                    self.catalog.indexes.get(&child).map(|known| known.table.clone()),
+                ];
+                for table in tables.into_iter().flatten() {
+                    self.lock(&table, AccessShare);
+                }
+            }
+            IndexAction::SetTablespace => {
+                self.lock(&index, AccessExclusive);
+                let message =
+                    format!("Copying {index} blocks use of the index and query planning on its table.");
+                let safe = format!("REINDEX (CONCURRENTLY, TABLESPACE new_space) INDEX {index};");
+                self.danger(&index, "H51", message, safe);
+                self.rewrite(&index);
+            }
+            IndexAction::Other => self.lock(&index, AccessExclusive),
+        }
+    }
+
+    fn reindex(
+        &mut self,
+        target: ReindexTarget,
+        name: Option<&Name>,
+        concurrently: bool,
+        statement: &Statement,
+    ) {
+        let name = name.map(|name| self.catalog.resolve(name));
+        let (table, indexes): (Option<Name>, Vec<Name>) = match (target, &name) {
+            (ReindexTarget::Index, Some(index)) => (
+                self.catalog.indexes.get(index).map(|known| known.table.clone()),
+                vec![index.clone()],
+            ),
+            (ReindexTarget::Table, Some(table)) => (
+                Some(table.clone()),
+                self.catalog
+                    .indexes_of(table)
+                    .map(|(name, _)| name.clone())
+                    .collect(),
+            ),
+            _ => (None, Vec::new()),
+        };
+        let subject = name.clone().unwrap_or_else(|| Name::plain("database"));
+        if concurrently {
+            for relation in table.iter().chain(&indexes) {
+                self.lock(relation, ShareUpdateExclusive);
+            }
+            if self.context.in_transaction {
+                self.report_transaction_block(&subject, "REINDEX CONCURRENTLY");
+            }
+            return;
+        }
+        if let Some(table) = &table {
+            self.lock(table, Share);
+            self.scan(table);
+        }
+        for index in &indexes {
+            self.lock(index, AccessExclusive);
+        }
+        let message = format!(
+            "Reindexing {subject} blocks writes to the table and the planning of queries that would use the index."
+        );
+        let word = match target {
+            ReindexTarget::Index => "index",
+            ReindexTarget::Table => "table",
+            ReindexTarget::Schema => "schema",
+            ReindexTarget::Database => "database",
+        };
+        let excludes = table
+            .as_ref()
+            .and_then(|table| self.catalog.table(table))
+            .into_iter()
+            .flat_map(|known| &known.constraints)
+            .any(|constraint| matches!(constraint.kind, ConstraintKind::Exclude { .. }));
+        let blocker = if target == ReindexTarget::Database || subject.name.starts_with("pg_") {
+            Some("CONCURRENTLY skips system catalogs")
+        } else if excludes {
+            Some("CONCURRENTLY skips the index of an EXCLUDE constraint")
+        } else if self.context.fix_version < 14
+            && table
+                .as_ref()
+                .is_some_and(|table| self.catalog.partitioned(table))
+        {
+            Some("CONCURRENTLY on a partitioned table requires PostgreSQL 14")
+        } else {
+            None
+        };
+        let safe = match concurrently_done(&statement.sql, word) {
+            Some(sql) if blocker.is_none() => format!("{sql};"),
+            _ => String::new(),
+        };
+        self.danger_with_fix(&subject, "H49", message, safe, blocker);
+        if table.is_none() && !self.catalog.is_new(&subject) {
+            self.analysis.scans.insert(subject);
+        }
+    }
+
+    fn repack(&mut self, command: &str, tables: &[Name], concurrently: bool) {
+        for table in tables {
+            let table = self.catalog.resolve(table);
+            if concurrently {
+                self.lock(&table, ShareUpdateExclusive);
+                continue;
+            }
+            self.lock(&table, AccessExclusive);
+            self.rewrite(&table);
+            let message = format!("{command} rewrites {table} while reads and writes are blocked.");
+            let safe = format!(
+                "-- outside of the database, with the extension pg_repack: pg_repack --table={table}\nVACUUM (ANALYZE) {table};"
+            );
+            self.danger(&table, "H50", message, safe);
+        }
+        if tables.is_empty() && !concurrently {
+            let message = format!(
+                "{command} without a table name processes the whole database, blocking reads and writes on each table in turn."
+            );
+            self.add_finding("H50", Severity::Danger, message, String::new());
+        }
+    }
+
+    fn truncate(&mut self, tables: &[Name], cascade: bool) {
+        for table in tables {
+            let table = self.catalog.resolve(table);
+            let mut emptied = self.tree(&table, false);
+            if cascade {
+                let mut at = 0;
+                while let Some(parent) = emptied.get(at).cloned() {
+                    at += 1;
+                    let children: Vec<Name> = self
+                        .catalog
+                        .referencing(&parent)
+                        .map(|(child, _)| child.clone())
+                        .collect();
+                    for child in children {
+                        if !emptied.contains(&child) {
+                            emptied.push(child);
+                        }
+                    }
+                }
+            }
+            for relation in &emptied {
+                self.lock(relation, AccessExclusive);
+            }
+            let message = format!(
+                "All rows of {table}{} are deleted while reads and writes are blocked.",
+                if cascade {
+                    " and of every table that refers to it"
+                } else {
+                    ""
+                }
+            );
+            self.danger(&table, "H62", message, batched_delete_sql(&table));
+        }
+    }
+
+    fn refresh(&mut self, view: &Name, concurrently: bool, with_data: bool, statement: &Statement) {
+        let view = self.catalog.resolve(view);
+        let reads = self
+            .catalog
+            .table(&view)
+            .map(|known| known.reads.clone())
+            .unwrap_or_default();
+        if with_data {
+            for table in reads {
+                self.lock(&table, AccessShare);
+            }
+        }
+        if concurrently {
+            self.lock(&view, Exclusive);
+            return;
+        }
+        self.lock(&view, AccessExclusive);
+        if with_data {
+            self.rewrite(&view);
+        }
+        if !with_data {
+            let message = format!("{view} is emptied, and queries on it fail until it is refreshed.");
+            self.danger(&view, "H67", message, String::new());
+            return;
+        }
+        // CONCURRENTLY requires a unique index on plain columns, without a predicate.
+        let unique = self
+            .catalog
+            .indexes_of(&view)
+            .any(|(_, index)| index.unique && index.predicate.is_none() && index.expressions.is_empty());
+        let message = format!(
+            "Reads of {view} are blocked until the refresh completes. CONCURRENTLY keeps the old rows readable, but requires a \
+             unique index on plain columns{}.",
+            if unique { ", which exists" } else { "" }
+        );
+        let safe =
+            concurrently_done(&statement.sql, "view").map_or_else(String::new, |sql| format!("{sql};"));
+        if unique {
+            self.danger_with_fix(&view, "H67", message, safe, None);
+        } else if self.catalog.complete {
+            self.danger(&view, "H67", message, String::new());
+        } else {
+            self.danger(&view, "H67", message, safe);
+        }
+    }
+
+    fn alter_domain(&mut self, domain: &Name, what: &DomainAction) {
+        let (scans, rule) = match what {
+            DomainAction::AddConstraint { not_valid: false, .. } | DomainAction::SetNotNull => (true, true),
+            DomainAction::ValidateConstraint(_) => (true, false),
+            _ => (false, false),
+        };
+        let domain = &self.catalog.resolve_type(domain);
+        if let DomainAction::Rename(_) | DomainAction::SetSchema(_) = what {
+            let message = format!("Clients that still use the old name of {domain} fail immediately.");
+            self.danger(domain, "H65", message, String::new());
+        }
+        if !scans || self.catalog.is_new(domain) {
+            return;
+        }
+        let users = self.catalog.users_of_domain(domain);
+        if self.catalog.complete && users.iter().all(|table| self.catalog.is_new(table)) {
+            return;
+        }
+        for table in &users {
+            self.lock(table, Share);
+            self.scan(table);
+        }
+        if rule {
+            let safe = match what {
+                DomainAction::AddConstraint { name, body, .. } => {
+                    let name = quote(&name.clone().unwrap_or_else(|| format!("{}_check", domain.name)));
+                    format!(
+                        "ALTER DOMAIN {domain} ADD CONSTRAINT {name} {body} NOT VALID;\n-- run off-peak, because validation still blocks writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {name};"
+                    )
+                }
+                _ => format!(
+                    "ALTER DOMAIN {domain} ADD CONSTRAINT {0} CHECK (VALUE IS NOT NULL) NOT VALID;\n-- run off-peak, because validation still blocks writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {0};",
+                    quote(&format!("{}_not_null", domain.name))
+                ),
+            };
+            let message = format!(
+                "Every table with a column of type {domain} is scanned while writes are blocked{}.",
+                if self.catalog.complete {
+                    String::new()
+                } else {
+                    "; use --schema to list the tables".to_owned()
+                }
+            );
+            self.danger(domain, "H66", message, safe);
+            if !self.catalog.complete {
+                self.analysis.scans.insert(domain.clone());
+            }
+        }
+    }
+
+    fn alter_type(&mut self, name: &Name, what: &TypeAction) {
+        let name = self.catalog.resolve_type(name);
+        match what {
+            TypeAction::RenameValue => {
+                let message =
+                    format!("Clients that still use the old enum label of {name} fail immediately.");
+                self.danger(&name, "H65", message, String::new());
+            }
+            TypeAction::Rename(_) | TypeAction::SetSchema(_) => {
+                let message = format!("Clients that still use the old name of {name} fail immediately.");
+                self.danger(&name, "H65", message, String::new());
+            }
+            TypeAction::Attribute => {
+                let message = format!(
+                    "Type {name} changes immediately for every table and function that uses it; typed tables are locked and rewritten."
+                );
+                self.add_relation_finding(&name, "H65", Severity::Warning, message, String::new());
+            }
+            TypeAction::AddValue(_) | TypeAction::Other => {}
+        }
+    }
+
+    fn change_rows(&mut self, table: &Name, filtered: bool, statement: &Statement) {
+        let table = self.catalog.resolve(table);
+        for relation in self.tree(&table, false) {
+            if self
+                .catalog
+                .table(&relation)
+                .is_none_or(|known| known.kind == Kind::Table)
+            {
+                self.lock(&relation, RowExclusive);
+            }
+        }
+        if !filtered {
+            let mut message = format!(
+                "Every row of {table} is changed in one transaction, which locks the rows until it ends, sends a burst of WAL \
+                 to the standbys and holds back vacuum."
+            );
+            let safe = match statement.kind {
+                StatementKind::Delete { .. } => batched_delete_sql(&table),
+                _ => match batches::split_update(&statement.sql, &table, self.catalog) {
+                    Ok(_) => "-- `pgctl ddl apply` runs this statement in batches by the primary key, each committed"
+                        .to_owned(),
+                    Err(why) => {
+                        if !why.is_empty() {
+                            message.push_str(&format!(" Batching could change the result: {why}."));
+                        }
+                        String::new()
+                    }
+                },
+            };
+            self.danger(&table, "H73", message, safe);
+        }
+    }
+
+    fn lock_table(&mut self, tables: &[Name], mode: &str) {
+        let Some(mode) = LockMode::from_keywords(mode) else {
+            return;
+        };
+        for table in tables {
+            let table = self.catalog.resolve(table);
+            for relation in self.tree(&table, false) {
+                self.lock(&relation, mode);
+            }
+            if mode >= Share {
+                let severity = if mode >= Exclusive {
+                    Severity::Danger
+                } else {
+                    Severity::Warning
+                };
+                let message = format!(
+                    "The lock blocks {} on {table} until the transaction ends.",
+                    mode.blocks()
+                );
+                self.add_relation_finding(
+                    &table,
+                    "H73",
+                    severity,
+                    message,
+                    "SET lock_timeout = '100ms'; -- before LOCK".to_owned(),
+                );
+            }
+        }
+    }
+}
+
+fn batched_delete_sql(table: &Name) -> String {
+    format!(
+        "-- in batches, each committed, until none is left:\nDELETE FROM {table} WHERE ctid IN (SELECT ctid FROM {table} LIMIT \
+         1000);"
+    )
+}

@@ -1,0 +1,413 @@
+//! Analyzes CREATE TABLE, CREATE INDEX and DROP.
+
+use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
+use super::{Analyzer, Severity};
+use crate::catalog::key_names;
+use crate::model::{StatementKind, ConstraintKind, DroppedKind, Name, Statement, identifier, quote};
+use crate::parse::{insert_concurrently as concurrently_built, without_if_not_exists};
+
+impl Analyzer<'_> {
+    pub(super) fn create_table(&mut self, statement_kind: &StatementKind) {
+        let StatementKind::CreateTable {
+            table,
+            columns,
+            constraints,
+            like,
+            inherits,
+            partition_of,
+            reads,
+            ..
+        } = statement_kind
+        else {
+            return;
+        };
+        let new_table = self.catalog.qualify_new(table);
+        for source in like {
+            let source = self.catalog.resolve(source);
+            self.read_lock(&source);
+        }
+        self.lock_for_reading(reads);
+        for parent in inherits {
+            let parent = self.catalog.resolve(parent);
+            self.lock(&parent, ShareUpdateExclusive);
+        }
+        let keys = constraints
+            .iter()
+            .chain(columns.iter().flat_map(|column| &column.constraints));
+        for constraint in keys {
+            if let ConstraintKind::ForeignKey { parent, .. } = &constraint.kind {
+                let parent = self.catalog.resolve(parent);
+                if parent == new_table {
+                    continue;
+                }
+                self.lock(&parent, ShareRowExclusive);
+                let message = format!(
+                    "The new table's foreign key needs a brief SHARE ROW EXCLUSIVE lock on {parent}, and writes queue behind \
+                     it while it waits for open write transactions."
+                );
+                let attribute = if constraint.not_enforced {
+                    "NOT ENFORCED"
+                } else {
+                    "NOT VALID"
+                };
+                let named = constraint
+                    .name
+                    .as_ref()
+                    .map_or_else(String::new, |name| format!("CONSTRAINT {} ", quote(name)));
+                let safe = format!(
+                    "-- create the table without the foreign key, then, with a lock_timeout:\nALTER TABLE {new_table} ADD {named}{} {attribute};",
+                    constraint.body
+                );
+                self.danger(&parent, "H61", message, safe);
+            }
+        }
+        if let Some(parent) = partition_of {
+            let parent = self.catalog.resolve(parent);
+            self.lock(&parent, AccessExclusive);
+            let default = self.catalog.default_partition(&parent);
+            if let Some(default) = &default {
+                self.lock(default, AccessExclusive);
+                self.scan(default);
+            }
+            let message = match &default {
+                Some(default) => format!(
+                    "Default partition {default} is scanned while reads and writes are blocked on all partitions of {parent}."
+                ),
+                None => format!(
+                    "The statement needs a brief ACCESS EXCLUSIVE lock on {parent}, and queries on all partitions queue behind \
+                     it. To avoid this lock, create a standalone table and attach it."
+                ),
+            };
+            let bound = match statement_kind {
+                StatementKind::CreateTable { bound, .. } => bound.as_str(),
+                _ => "",
+            };
+            let safe = format!(
+                "CREATE TABLE {new_table} (LIKE {parent} INCLUDING DEFAULTS INCLUDING CONSTRAINTS);\n-- with a default \
+                 partition: first give it a valid CHECK that excludes the bound\nALTER TABLE {parent} ATTACH PARTITION {new_table} \
+                 {bound};"
+            );
+            let severity = if default.is_some() {
+                Severity::Danger
+            } else {
+                Severity::Warning
+            };
+            self.add_relation_finding(&parent, "H57", severity, message, safe);
+        }
+    }
+
+    pub(super) fn create_index(&mut self, statement: &Statement) {
+        let StatementKind::CreateIndex {
+            index,
+            table,
+            only,
+            unique,
+            concurrently,
+            if_not_exists,
+            keys,
+            expressions,
+            predicate,
+            definition,
+            ..
+        } = &statement.kind
+        else {
+            return;
+        };
+        let table = self.catalog.resolve(table);
+        let partitioned = self.catalog.partitioned(&table);
+        let per_partition_sql = if partitioned && !only {
+            let columns = key_names(keys);
+            let name = index
+                .clone()
+                .unwrap_or_else(|| self.catalog.choose_name(&table, &columns, "idx", &self.names));
+            self.names.assigned.push(name.clone());
+            self.partitioned_index_sql(&name, &table, *unique, &columns, definition)
+                .join("\n")
+        } else {
+            String::new()
+        };
+        let exists = index
+            .as_ref()
+            .is_some_and(|index| self.catalog.indexes.contains_key(&table.in_same_schema(index.as_str())));
+        if *concurrently {
+            self.lock(&table, ShareUpdateExclusive);
+            if self.context.in_transaction {
+                self.report_transaction_block(&table, "CREATE INDEX CONCURRENTLY");
+            }
+            if partitioned {
+                let message = format!(
+                    "{table} is partitioned and does not support CONCURRENTLY. Create the index ON ONLY the parent, which is \
+                     instant, then build an index CONCURRENTLY on each partition and attach it."
+                );
+                self.danger(&table, "H47", message, per_partition_sql);
+            }
+            if *if_not_exists {
+                let message = "A failed CREATE INDEX CONCURRENTLY leaves an invalid index with this name, and IF NOT EXISTS \
+                    then skips the build. Check pg_index.indisvalid, and drop and rebuild an invalid index."
+                    .to_owned();
+                let safe = match index {
+                    Some(index) => format!(
+                        "DROP INDEX CONCURRENTLY IF EXISTS {};\n{};",
+                        table.in_same_schema(index.clone()),
+                        without_if_not_exists(&statement.sql).unwrap_or_default()
+                    ),
+                    None => String::new(),
+                };
+                self.add_relation_finding(&table, "H77", Severity::Warning, message, safe);
+            }
+        } else if *if_not_exists && exists {
+            // The statement does nothing, but still takes the lock.
+            self.lock(&table, Share);
+            return;
+        } else {
+            let tree = self.tree(&table, *only);
+            for relation in &tree {
+                self.lock(relation, Share);
+                if !self.catalog.partitioned(relation) {
+                    self.scan(relation);
+                }
+            }
+            if !(partitioned && *only) {
+                let message = format!(
+                    "Writes to {table} are blocked until the index is built. CONCURRENTLY takes longer but does not block \
+                     writes."
+                );
+                if partitioned {
+                    let why = "CONCURRENTLY is not supported on a partitioned table";
+                    self.danger_with_fix(&table, "H45", message, per_partition_sql, Some(why));
+                } else {
+                    let sql = without_if_not_exists(&statement.sql).unwrap_or_else(|| statement.sql.clone());
+                    let safe =
+                        concurrently_built(&sql, "index").map_or_else(String::new, |sql| format!("{sql};"));
+                    // Without a schema dump, it is unknown whether the index exists.
+                    let why = "with IF NOT EXISTS, CONCURRENTLY would accept an existing invalid index (H77); use --schema to \
+                        check whether the index exists";
+                    let why = (*if_not_exists && !self.catalog.complete).then_some(why);
+                    self.danger_with_fix(&table, "H45", message, safe, why);
+                }
+            }
+        }
+        let duplicate = self
+            .catalog
+            .indexes_of(&table)
+            .find(|(_, other)| {
+                other.keys == *keys
+                    && other.expressions == *expressions
+                    && other.predicate == *predicate
+                    && !keys.is_empty()
+            })
+            .map(|(name, _)| name.clone());
+        if let Some(other) = duplicate {
+            let message =
+                format!("Index {other} already has the same columns, and each index slows down writes.");
+            self.add_relation_finding(&table, "H80", Severity::Advice, message, String::new());
+        }
+    }
+
+    pub(super) fn drop(&mut self, statement: &Statement) {
+        let StatementKind::Drop {
+            kind,
+            names,
+            cascade,
+            if_exists,
+            concurrently,
+        } = &statement.kind
+        else {
+            return;
+        };
+        if *kind == DroppedKind::Index && !concurrently {
+            let names: Vec<Name> = names.iter().map(|name| self.catalog.resolve(name)).collect();
+            self.drop_indexes(&names, *if_exists, *cascade);
+            return;
+        }
+        if *kind == DroppedKind::Other {
+            if *cascade {
+                let what = statement
+                    .sql
+                    .split_whitespace()
+                    .skip(1)
+                    .collect::<Vec<_>>()
+                    .join(" ");
+                let message = format!(
+                    "All columns (with their data), indexes, defaults and views that depend on {what} are also dropped, under \
+                     locks that block reads and writes on their tables. Only the server can determine these objects."
+                );
+                self.add_finding("H65", Severity::Danger, message, String::new());
+            }
+            return;
+        }
+        for name in names {
+            let name = match kind {
+                DroppedKind::Type | DroppedKind::Domain => self.catalog.resolve_type(name),
+                _ => self.catalog.resolve(name),
+            };
+            match kind {
+                DroppedKind::Index => self.drop_index_concurrently(&name, *cascade),
+                DroppedKind::Table | DroppedKind::ForeignTable | DroppedKind::MaterializedView => {
+                    self.drop_table(&name, *cascade);
+                }
+                DroppedKind::View => {
+                    self.lock(&name, AccessExclusive);
+                    let message = format!("Clients that still read {name} fail immediately.");
+                    self.add_relation_finding(&name, "H68", Severity::Warning, message, String::new());
+                }
+                DroppedKind::Sequence => {
+                    self.lock(&name, AccessExclusive);
+                    if *cascade {
+                        let message = format!(
+                            "Column defaults that use sequence {name} are dropped, and applications that rely on them fail."
+                        );
+                        self.danger(&name, "H65", message, String::new());
+                    }
+                }
+                DroppedKind::Type | DroppedKind::Domain => {
+                    let message = format!(
+                        "Type {name} is dropped immediately for all clients{}.",
+                        if *cascade {
+                            ", and so is every column of that type"
+                        } else {
+                            ""
+                        }
+                    );
+                    self.danger(&name, "H65", message, String::new());
+                }
+                DroppedKind::Function if *cascade => {
+                    let message = format!(
+                        "All triggers, views and defaults that use {name} are also dropped, under locks that block reads and \
+                         writes on their tables. Only the server can determine these objects."
+                    );
+                    self.add_finding("H55", Severity::Warning, message, String::new());
+                }
+                DroppedKind::Schema if *cascade => {
+                    let message = format!(
+                        "All objects in schema {name} are dropped, and all locks are held until the transaction ends."
+                    );
+                    let mut members = self.catalog.in_schema(&name.name).peekable();
+                    let unused = members.peek().is_some() && members.all(|table| self.catalog.is_new(table));
+                    if !unused {
+                        self.add_finding("H63", Severity::Danger, message, String::new());
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn drop_index_concurrently(&mut self, index: &Name, cascade: bool) {
+        let table = self.catalog.indexes.get(index).map(|entry| entry.table.clone());
+        if let Some(table) = &table {
+            self.lock(table, ShareUpdateExclusive);
+        }
+        self.lock(index, ShareUpdateExclusive);
+        if self.context.in_transaction {
+            self.report_transaction_block(index, "DROP INDEX CONCURRENTLY");
+        }
+        if let Some(why) = self.concurrent_drop_blocker(table.as_ref(), cascade) {
+            let message = format!("PostgreSQL rejects this statement: {why}.");
+            let safe = format!("SET lock_timeout = '100ms';\nDROP INDEX {index};");
+            self.danger(index, "H48", message, safe);
+        }
+    }
+
+    /// Returns the reason why an index cannot be dropped CONCURRENTLY, if there is one.
+    fn concurrent_drop_blocker(&self, table: Option<&Name>, cascade: bool) -> Option<&'static str> {
+        if table.is_some_and(|table| self.catalog.partitioned(table)) {
+            Some("the index of a partitioned table cannot be dropped CONCURRENTLY")
+        } else if cascade {
+            Some("CONCURRENTLY cannot be combined with CASCADE")
+        } else {
+            None
+        }
+    }
+
+    fn drop_indexes(&mut self, indexes: &[Name], if_exists: bool, cascade: bool) {
+        let mut steps = Vec::new();
+        let mut replaced = true;
+        for index in indexes {
+            let table = self.catalog.indexes.get(index).map(|entry| entry.table.clone());
+            if let Some(table) = &table {
+                self.lock(table, AccessExclusive);
+            }
+            self.lock(index, AccessExclusive);
+            let table_name = table
+                .as_ref()
+                .map_or_else(|| "the index's table".to_owned(), ToString::to_string);
+            let message = format!(
+                "The statement needs an ACCESS EXCLUSIVE lock on {table_name}, and reads and writes queue behind it while it waits for \
+                 running transactions. CONCURRENTLY does not block them."
+            );
+            let if_exists_clause = if if_exists { "IF EXISTS " } else { "" };
+            let blocker = self.concurrent_drop_blocker(table.as_ref(), cascade);
+            let safe = if blocker.is_some() {
+                let cascade = if cascade { " CASCADE" } else { "" };
+                format!("SET lock_timeout = '100ms';\nDROP INDEX {if_exists_clause}{index}{cascade};")
+            } else {
+                format!("DROP INDEX CONCURRENTLY {if_exists_clause}{index};")
+            };
+            steps.push(safe.clone());
+            self.danger_with_fix(index, "H48", message, safe, blocker);
+            replaced &= self.analysis.fix.take().is_some();
+        }
+        if replaced {
+            self.analysis.fix = Some(steps);
+        }
+    }
+
+    fn drop_table(&mut self, table: &Name, cascade: bool) {
+        for relation in self.tree(table, false) {
+            self.lock(&relation, AccessExclusive);
+        }
+        let entry = self.catalog.table(table).cloned();
+        let partition_of = entry
+            .as_ref()
+            .filter(|entry| entry.bound.is_some())
+            .and_then(|entry| entry.parents.first().cloned());
+        for constraint in entry.iter().flat_map(|entry| &entry.constraints) {
+            if let ConstraintKind::ForeignKey { parent, .. } = &constraint.kind {
+                self.lock(&parent.clone(), AccessExclusive);
+            }
+        }
+        if cascade {
+            let children: Vec<Name> = self
+                .catalog
+                .referencing(table)
+                .map(|(child, _)| child.clone())
+                .collect();
+            let views: Vec<Name> = self.catalog.views_of(table).cloned().collect();
+            for other in children.into_iter().chain(views) {
+                self.lock(&other, AccessExclusive);
+            }
+        }
+        if let Some(parent) = partition_of {
+            self.lock(&parent, AccessExclusive);
+            let default = self
+                .catalog
+                .default_partition(&parent)
+                .filter(|default| default != table);
+            if let Some(default) = &default {
+                self.lock(default, AccessExclusive);
+            }
+            let message = format!(
+                "Dropping partition {table} needs an ACCESS EXCLUSIVE lock on {parent}, which blocks queries on all \
+                 partitions. To avoid this, detach the partition first."
+            );
+            let modifier = if default.is_none() && self.context.version >= 14 {
+                " CONCURRENTLY"
+            } else {
+                ""
+            };
+            let safe = format!("ALTER TABLE {parent} DETACH PARTITION {table}{modifier};\nDROP TABLE {table};");
+            self.danger(table, "H59", message, safe);
+            return;
+        }
+        let message = format!(
+            "{table} and its data are dropped, and clients that still use it fail immediately. The statement also needs a \
+             brief ACCESS EXCLUSIVE lock on each referenced table."
+        );
+        let safe = format!(
+            "-- rename the table first, and drop it once it has proved to be unused:\nALTER TABLE {table} RENAME TO {};",
+            crate::model::Name::plain(identifier::with_suffix(&table.name, "_dropped"))
+        );
+        self.danger(table, "H63", message, safe);
+    }
+}

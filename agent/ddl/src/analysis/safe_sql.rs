@@ -1,0 +1,337 @@
+//! Generates the safer SQL for table changes. It is the one place that quotes names, preserves ONLY and chooses unused
+//! names for that SQL.
+
+use super::Analyzer;
+use crate::catalog::PendingNames;
+use crate::model::{Constraint, ConstraintKind, Name, TableAction, TablePart, quote};
+use crate::parse::key_parts;
+
+/// Replaces one ALTER TABLE subcommand with statements that hold blocking locks only briefly.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SafeSql {
+    /// Statements that run before the ALTER TABLE.
+    pub before: Vec<String>,
+    /// Columns that the `before` statements need unchanged.
+    pub columns: Vec<String>,
+    /// Subcommands of the ALTER TABLE.
+    pub actions: Vec<String>,
+    /// Statements that run after the ALTER TABLE.
+    pub after: Vec<String>,
+}
+
+/// The automatic fix for one subcommand.
+#[derive(Debug, Clone)]
+pub(super) enum Replacement {
+    /// The subcommand is harmless or has no safer equivalent.
+    Unchanged,
+    SafeSql(SafeSql),
+    /// A safer form exists in general but cannot be used here, for the given reason.
+    Unavailable(&'static str),
+}
+
+pub(super) const IN_TRANSACTION: &str =
+    "the statement is in a transaction, which would also hold the locks of the safer form until commit";
+
+impl Analyzer<'_> {
+    /// Builds `ALTER TABLE t ...;`, with ONLY if the original statement has it.
+    pub(super) fn alter(&self, table: &Name, actions: &[String]) -> String {
+        let only = if self.only { "ONLY " } else { "" };
+        format!("ALTER TABLE {only}{table} {};", actions.join(", "))
+    }
+
+    /// Returns the replacement as standalone statements.
+    pub(super) fn statements(&self, table: &Name, safe_form: &SafeSql) -> Vec<String> {
+        let mut all = safe_form.before.clone();
+        if !safe_form.actions.is_empty() {
+            all.push(self.alter(table, &safe_form.actions));
+        }
+        all.extend(safe_form.after.iter().cloned());
+        all
+    }
+
+    /// Returns the constraint's explicit or generated name, and reserves it.
+    pub(super) fn name_for(&mut self, table: &Name, constraint: &Constraint) -> String {
+        let name = self.catalog.constraint_name(table, constraint, &self.names);
+        self.names.assigned.push(name.clone());
+        name
+    }
+
+    fn reserve_name(&mut self, table: &Name, second: &str, label: &str) -> String {
+        let name = self.catalog.choose_name(table, second, label, &self.names);
+        self.names.assigned.push(name.clone());
+        name
+    }
+
+    /// Adds the constraint as NOT VALID, which skips the scan, and then validates it without blocking reads or writes.
+    pub(super) fn not_valid_first(&mut self, table: &Name, constraint: &Constraint) -> SafeSql {
+        let name = quote(&self.name_for(table, constraint));
+        SafeSql {
+            actions: vec![format!("ADD CONSTRAINT {name} {} NOT VALID", constraint.body)],
+            after: vec![self.alter(table, &[format!("VALIDATE CONSTRAINT {name}")])],
+            ..SafeSql::default()
+        }
+    }
+
+    /// Makes a column NOT NULL without a blocking scan (H20).
+    pub(super) fn not_null(&mut self, table: &Name, column: &str) -> SafeSql {
+        // On 18, a temporary CHECK must not take the name that the server gives to the NOT NULL constraint.
+        let reserved = self.context.version >= 18 && self.context.fix_version < 18;
+        let label = if reserved { "not_null_check" } else { "not_null" };
+        let name = quote(&self.reserve_name(table, column, label));
+        let validate = self.alter(table, &[format!("VALIDATE CONSTRAINT {name}")]);
+        let quoted = quote(column);
+        if self.context.fix_version >= 18 {
+            return SafeSql {
+                actions: vec![format!("ADD CONSTRAINT {name} NOT NULL {quoted} NOT VALID")],
+                after: vec![validate],
+                ..SafeSql::default()
+            };
+        }
+        let check = format!("ADD CONSTRAINT {name} CHECK ({quoted} IS NOT NULL) NOT VALID");
+        SafeSql {
+            before: vec![self.alter(table, &[check]), validate],
+            columns: vec![column.to_owned()],
+            actions: vec![format!("ALTER COLUMN {quoted} SET NOT NULL")],
+            after: vec![self.alter(table, &[format!("DROP CONSTRAINT {name}")])],
+        }
+    }
+
+    /// Adds a UNIQUE or PRIMARY KEY constraint using an index that is first built concurrently.
+    ///
+    /// # Errors
+    /// Returns the reason why that is not possible.
+    pub(super) fn key_with_concurrent_index(&mut self, table: &Name, constraint: &Constraint) -> Result<SafeSql, &'static str> {
+        let Some(parts) = key_parts(&constraint.body) else {
+            return Err("a concurrently built index cannot express all options of the constraint");
+        };
+        if self.catalog.partitioned(table) {
+            return Err("CONCURRENTLY is not supported on a partitioned table");
+        }
+        let name = self.name_for(table, constraint);
+        // The name may still belong to a constraint that the same statement drops. The index then gets a temporary
+        // name, and USING INDEX renames it.
+        let taken =
+            self.names.dropped.contains(&name) || self.catalog.is_relation(&table.in_same_schema(name.as_str()));
+        let primary = matches!(constraint.kind, ConstraintKind::PrimaryKey { .. });
+        let (keyword, label) = if primary {
+            ("PRIMARY KEY", "pkey")
+        } else {
+            ("UNIQUE", "key")
+        };
+        let index = if taken {
+            let dropped = std::mem::take(&mut self.names.dropped);
+            self.names.assigned.extend(dropped.iter().cloned());
+            let index = self.reserve_name(table, "", label);
+            self.names.assigned.retain(|given| !dropped.contains(given));
+            self.names.dropped = dropped;
+            index
+        } else {
+            name.clone()
+        };
+        let index = quote(&index);
+        let mut safe_form = SafeSql {
+            before: vec![format!(
+                "CREATE UNIQUE INDEX CONCURRENTLY {index} ON {table} {};",
+                parts.definition
+            )],
+            columns: parts.columns,
+            ..SafeSql::default()
+        };
+        if let ConstraintKind::PrimaryKey { columns, .. } = &constraint.kind {
+            for column in columns {
+                if !self.is_not_null(table, column) {
+                    let not_null = self.not_null(table, column);
+                    if self.context.fix_version >= 18 {
+                        safe_form.before.extend(self.statements(table, &not_null));
+                    } else {
+                        // The primary key makes its columns NOT NULL, and the CHECK constraint lets it skip the scan.
+                        safe_form.before.extend(not_null.before);
+                        safe_form.after.extend(not_null.after);
+                    }
+                }
+            }
+        }
+        let action = format!(
+            "ADD CONSTRAINT {} {keyword} USING INDEX {index} {}",
+            quote(&name),
+            parts.attributes
+        );
+        safe_form.actions.push(action.trim_end().to_owned());
+        Ok(safe_form)
+    }
+
+    pub(super) fn is_not_null(&self, table: &Name, column: &str) -> bool {
+        self.catalog
+            .table(table)
+            .is_some_and(|entry| entry.is_not_null(column))
+    }
+
+    /// Creates an index ON ONLY a partitioned table, then builds and attaches each partition's index concurrently.
+    pub(super) fn partitioned_index_sql(
+        &mut self,
+        index: &str,
+        table: &Name,
+        unique: bool,
+        keys: &str,
+        definition: &str,
+    ) -> Vec<String> {
+        let kind = if unique { "UNIQUE INDEX" } else { "INDEX" };
+        let mut steps = vec![format!(
+            "CREATE {kind} {} ON ONLY {table} {definition};",
+            quote(index)
+        )];
+        steps.extend(self.partition_index_sql(index, table, kind, keys, definition));
+        steps
+    }
+
+    fn partition_index_sql(
+        &mut self,
+        index: &str,
+        table: &Name,
+        kind: &str,
+        keys: &str,
+        definition: &str,
+    ) -> Vec<String> {
+        let mut steps = Vec::new();
+        let partitions: Vec<Name> = self.catalog.partitions(table).cloned().collect();
+        for partition in partitions {
+            let child_name = self.reserve_name(&partition, keys, "idx");
+            if self.catalog.partitioned(&partition) {
+                steps.extend(self.partitioned_index_sql(
+                    &child_name,
+                    &partition,
+                    kind.starts_with("UNIQUE"),
+                    keys,
+                    definition,
+                ));
+            } else {
+                steps.push(format!(
+                    "CREATE {kind} CONCURRENTLY {} ON {partition} {definition};",
+                    quote(&child_name)
+                ));
+            }
+            steps.push(format!(
+                "ALTER INDEX {} ATTACH PARTITION {};",
+                table.in_same_schema(index),
+                partition.in_same_schema(child_name)
+            ));
+        }
+        steps
+    }
+
+    /// Adds a UNIQUE or PRIMARY KEY constraint to ONLY a partitioned table, then adds and attaches each partition's.
+    pub(super) fn partitioned_key_sql(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
+        let (Some(parts), false) = (key_parts(&constraint.body), self.only) else {
+            return Vec::new();
+        };
+        let mut steps = Vec::new();
+        if let ConstraintKind::PrimaryKey { columns, .. } = &constraint.kind {
+            for column in columns {
+                if !self.is_not_null(table, column) {
+                    let not_null = self.not_null(table, column);
+                    steps.extend(self.statements(table, &not_null));
+                }
+            }
+        }
+        let name = self.name_for(table, constraint);
+        steps.push(format!(
+            "ALTER TABLE ONLY {table} ADD CONSTRAINT {} {};",
+            quote(&name),
+            constraint.body
+        ));
+        steps.extend(self.partition_key_sql(&name, table, constraint, &parts.definition));
+        steps
+    }
+
+    fn partition_key_sql(
+        &mut self,
+        name: &str,
+        table: &Name,
+        constraint: &Constraint,
+        definition: &str,
+    ) -> Vec<String> {
+        let mut steps = Vec::new();
+        let partitions: Vec<Name> = self.catalog.partitions(table).cloned().collect();
+        for partition in partitions {
+            let unnamed = Constraint {
+                name: None,
+                ..constraint.clone()
+            };
+            let child_name = self.name_for(&partition, &unnamed);
+            let quoted = quote(&child_name);
+            if self.catalog.partitioned(&partition) {
+                steps.push(format!(
+                    "ALTER TABLE ONLY {partition} ADD CONSTRAINT {quoted} {};",
+                    constraint.body
+                ));
+                steps.extend(self.partition_key_sql(&child_name, &partition, constraint, definition));
+            } else {
+                let keyword = if matches!(constraint.kind, ConstraintKind::PrimaryKey { .. }) {
+                    "PRIMARY KEY"
+                } else {
+                    "UNIQUE"
+                };
+                steps.push(format!(
+                    "CREATE UNIQUE INDEX CONCURRENTLY {quoted} ON {partition} {definition};"
+                ));
+                steps.push(format!(
+                    "ALTER TABLE {partition} ADD CONSTRAINT {quoted} {keyword} USING INDEX {quoted};"
+                ));
+            }
+            steps.push(format!(
+                "ALTER INDEX {} ATTACH PARTITION {};",
+                table.in_same_schema(name),
+                partition.in_same_schema(child_name)
+            ));
+        }
+        steps
+    }
+
+    /// Adds a foreign key to a partitioned table before PostgreSQL 18. It is validated on each partition first, so the
+    /// parent's constraint needs no scan.
+    pub(super) fn partitioned_foreign_key_sql(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
+        let name = quote(&self.name_for(table, constraint));
+        let body = &constraint.body;
+        let mut steps = Vec::new();
+        for partition in self.catalog.descendants(table) {
+            if !self.catalog.partitioned(&partition) {
+                steps.push(format!(
+                    "ALTER TABLE {partition} ADD CONSTRAINT {name} {body} NOT VALID;"
+                ));
+                steps.push(format!("ALTER TABLE {partition} VALIDATE CONSTRAINT {name};"));
+            }
+        }
+        steps.push(format!("ALTER TABLE {table} ADD CONSTRAINT {name} {body};"));
+        steps
+    }
+}
+
+/// Collects the constraint names that an ALTER TABLE frees and the columns that it adds.
+pub(super) fn pending_names(parts: &[TablePart]) -> PendingNames {
+    let mut names = PendingNames::default();
+    for part in parts {
+        match &part.action {
+            TableAction::DropConstraint { name, .. } => names.dropped.push(name.clone()),
+            TableAction::AddColumn { column, .. } => names.columns.push(column.name.clone()),
+            _ => {}
+        }
+    }
+    names
+}
+
+/// Returns whether statements that use `columns` can be moved before `action` without changing the result.
+pub(super) fn is_independent(action: &TableAction, columns: &[String]) -> bool {
+    match action {
+        TableAction::AddColumn { column, .. } => !columns.contains(&column.name),
+        // A column has only one NOT NULL constraint, and the steps for a primary key may also add it.
+        TableAction::SetNotNull(column) => !columns.contains(column),
+        TableAction::AddConstraint(_)
+        | TableAction::DropConstraint { .. }
+        | TableAction::ValidateConstraint(_)
+        | TableAction::SetDefault(_)
+        | TableAction::DropDefault(_)
+        | TableAction::SetStatistics(_)
+        | TableAction::SetOptions(_) => true,
+        _ => false,
+    }
+}

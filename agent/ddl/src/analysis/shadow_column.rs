@@ -1,0 +1,195 @@
+//! Generates SQL that adds and backfills a column without blocking other sessions for long.
+
+use super::Analyzer;
+use super::type_change::EXPAND_HINT;
+use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, identifier, quote};
+
+/// The comment that precedes an UPDATE of all rows.
+const IN_BATCHES: &str = "-- in batches, each committed:";
+
+impl Analyzer<'_> {
+    /// Returns SQL that adds the column with its default and constraints, in steps that each hold locks only briefly.
+    pub(super) fn column_in_steps(&mut self, table: &Name, column: &Column, costly_default: bool) -> String {
+        self.names.columns.push(column.name.clone());
+        let name = quote(&column.name);
+        let collation = column
+            .collation
+            .as_ref()
+            .map_or_else(String::new, |collation| format!(" COLLATE {collation}"));
+        let domain = self
+            .catalog
+            .domain_of(&column.ty)
+            .filter(|domain| domain.constrained);
+        let ty = domain.map_or_else(
+            || column.ty.without_serial().to_owned(),
+            |domain| domain.base.to_string(),
+        );
+        let add = format!("ADD COLUMN {name} {ty}{collation}");
+        let default = column.default.as_ref().filter(|default| !default.is_null());
+        let not_null = column
+            .constraints
+            .iter()
+            .any(|constraint| matches!(constraint.kind, ConstraintKind::NotNull { .. }));
+        // Track whether every row has a value from the start, and whether the column must end up NOT NULL.
+        let (mut filled_at_once, mut needs_not_null) = (false, not_null);
+        let mut steps = Vec::new();
+        if column.ty.is_serial() || column.generated == Some(Generated::Identity) {
+            let sequence = table.in_same_schema(self.catalog.choose_name(table, &column.name, "seq", &self.names));
+            let next = format!("nextval({})", pg_quote::literal(&sequence.to_string()));
+            steps.push(format!("CREATE SEQUENCE {sequence} AS {ty};"));
+            steps.push(self.alter(table, &[add]));
+            steps.push(format!("ALTER SEQUENCE {sequence} OWNED BY {table}.{name};"));
+            steps.push(self.alter(table, &[format!("ALTER COLUMN {name} SET DEFAULT {next}")]));
+            steps.push(backfill_sql(table, &name, &next));
+            needs_not_null = true;
+        } else if let Some(Generated::Stored(value)) = &column.generated {
+            steps.push(self.alter(table, &[add]));
+            steps.extend(self.sync_trigger_sql(table, &column.name, &value.sql));
+            steps.push(backfill_sql(table, &name, &value.sql));
+        } else if let Some(Generated::Virtual(value)) = &column.generated {
+            steps.push(self.alter(
+                table,
+                &[format!("{add} GENERATED ALWAYS AS ({}) VIRTUAL", value.sql)],
+            ));
+        } else if let Some(default) = default.filter(|_| costly_default) {
+            steps.push(self.alter(table, &[add]));
+            steps.push(self.alter(
+                table,
+                &[format!("ALTER COLUMN {name} SET DEFAULT {}", default.sql)],
+            ));
+            steps.push(backfill_sql(table, &name, &default.sql));
+        } else {
+            filled_at_once = default.is_some();
+            let default = default.map_or_else(String::new, |default| format!(" DEFAULT {}", default.sql));
+            let not_null = if filled_at_once && not_null { " NOT NULL" } else { "" };
+            steps.push(self.alter(table, &[format!("{add}{default}{not_null}")]));
+            if !filled_at_once && needs_not_null {
+                steps.push("-- backfill in batches, each committed; then:".to_owned());
+            }
+        }
+        if domain.is_some() {
+            steps
+                .push("-- add the domain's constraint as a CHECK ... NOT VALID, then VALIDATE it".to_owned());
+        }
+        // The steps for a primary key already make its column NOT NULL.
+        let primary = column
+            .constraints
+            .iter()
+            .any(|constraint| matches!(constraint.kind, ConstraintKind::PrimaryKey { .. }));
+        if needs_not_null && !filled_at_once && !primary {
+            let recipe = self.not_null(table, &column.name);
+            steps.extend(self.statements(table, &recipe));
+        }
+        for constraint in &column.constraints {
+            let recipe = match &constraint.kind {
+                ConstraintKind::Check(_) | ConstraintKind::ForeignKey { .. } => {
+                    self.not_valid_first(table, constraint)
+                }
+                ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
+                    match self.key_with_concurrent_index(table, constraint) {
+                        Ok(recipe) => recipe,
+                        Err(_) => {
+                            steps.extend(self.partitioned_key_sql(table, constraint));
+                            continue;
+                        }
+                    }
+                }
+                ConstraintKind::NotNull { .. } | ConstraintKind::Exclude { .. } => continue,
+            };
+            steps.extend(self.statements(table, &recipe));
+        }
+        steps.join("\n")
+    }
+
+    /// Returns SQL for a trigger that sets the column on every write.
+    fn sync_trigger_sql(&self, table: &Name, column: &str, value: &str) -> Vec<String> {
+        let function = table.in_same_schema(format!("{}_{column}", table.name));
+        vec![
+            sync_function_sql("CREATE", &function, table, column, value),
+            format!(
+                "CREATE TRIGGER {} BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION {function}();",
+                quote(column)
+            ),
+        ]
+    }
+
+    /// Returns SQL that changes a column's type through a shadow column, which is synchronized by a trigger, backfilled
+    /// in batches, and then swapped in.
+    pub(super) fn shadow_column(
+        &self,
+        table: &Name,
+        column: &str,
+        ty: &TypeName,
+        collation: Option<&str>,
+        using: Option<&Expr>,
+    ) -> String {
+        let value = using.map_or_else(
+            || format!("{}::{}", quote(column), ty.without_serial()),
+            |expr| expr.sql.clone(),
+        );
+        let new = identifier::with_suffix(column, "_new");
+        let collation = collation.map_or_else(String::new, |collation| format!(" COLLATE {collation}"));
+        let mut steps = vec![
+            EXPAND_HINT.to_owned(),
+            "-- Manually:".to_owned(),
+            self.alter(
+                table,
+                &[format!(
+                    "ADD COLUMN {} {}{collation}",
+                    quote(&new),
+                    ty.without_serial()
+                )],
+            ),
+        ];
+        steps.extend(self.sync_trigger_sql(table, &new, &value));
+        steps.push(backfill_sql(table, &quote(&new), &value));
+        steps.extend(self.swap_columns_sql(table, column, &new));
+        steps.push(format!("DROP TRIGGER {} ON {table};", quote(&new)));
+        steps.join("\n")
+    }
+
+    /// Returns SQL that replaces a generated column with a plain column maintained by a trigger. The result is empty if
+    /// the column's type is unknown.
+    pub(super) fn replace_generated_column(&self, table: &Name, column: &str, value: &Expr) -> String {
+        let Some(ty) = self
+            .catalog
+            .column(table, column)
+            .map(|entry| entry.ty.to_string())
+        else {
+            return String::new();
+        };
+        let new = identifier::with_suffix(column, "_new");
+        let mut steps = vec![self.alter(table, &[format!("ADD COLUMN {} {ty}", quote(&new))])];
+        steps.extend(self.sync_trigger_sql(table, &new, &value.sql));
+        steps.push(backfill_sql(table, &quote(&new), &value.sql));
+        steps.extend(self.swap_columns_sql(table, column, &new));
+        let function = table.in_same_schema(format!("{}_{new}", table.name));
+        steps.push(sync_function_sql("CREATE OR REPLACE", &function, table, column, &value.sql));
+        steps.join("\n")
+    }
+
+    fn swap_columns_sql(&self, table: &Name, column: &str, new: &str) -> Vec<String> {
+        let (old, column) = (quote(&identifier::with_suffix(column, "_old")), quote(column));
+        vec![
+            "-- in one short transaction, with a lock_timeout:".to_owned(),
+            format!("ALTER TABLE {table} RENAME COLUMN {column} TO {old};"),
+            format!("ALTER TABLE {table} RENAME COLUMN {} TO {column};", quote(new)),
+        ]
+    }
+}
+
+fn backfill_sql(table: &Name, column: &str, value: &str) -> String {
+    format!("{IN_BATCHES}\nUPDATE {table} SET {column} = {value} WHERE {column} IS NULL;")
+}
+
+/// Returns the trigger function. It aliases `NEW` to the table's name, so that column references in the expression
+/// still resolve.
+fn sync_function_sql(create: &str, function: &Name, table: &Name, column: &str, value: &str) -> String {
+    let delimiter = if value.contains("$$") { "$keep$" } else { "$$" };
+    format!(
+        "{create} FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS {delimiter} BEGIN NEW.{} := (SELECT {value} FROM \
+         (SELECT NEW.*) AS {}); RETURN NEW; END {delimiter};",
+        quote(column),
+        quote(&table.name)
+    )
+}

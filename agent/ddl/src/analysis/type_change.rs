@@ -1,0 +1,253 @@
+//! Analyzes a change of a column's type and its effect on dependent indexes and constraints.
+
+use super::alter::Effect;
+use super::lock::LockMode::AccessExclusive;
+use super::safe_sql::SafeSql;
+use super::{Analyzer, Severity};
+use crate::catalog::{TypeChangeCost, type_change};
+use crate::model::{Constraint, ConstraintKind, Expr, Name, TypeName, identifier, quote};
+
+impl Analyzer<'_> {
+    pub(super) fn set_type(
+        &mut self,
+        table: &Name,
+        column: &str,
+        ty: &TypeName,
+        collation: Option<&str>,
+        using: Option<&Expr>,
+        sql: &str,
+    ) -> Effect {
+        let old = self.catalog.column(table, column).cloned();
+        let plain_using = using.is_none_or(|expr| {
+            let bare = expr.sql.split("::").next().unwrap_or_default().trim();
+            identifier::is_identifier_for(bare, column) && expr.calls.is_empty()
+        });
+        let change = if plain_using {
+            type_change(self.catalog, old.as_ref().map(|old| &old.ty), ty)
+        } else {
+            TypeChangeCost::Rewrite
+        };
+        let mut effect = Effect::brief(AccessExclusive);
+        let mut rebuilds = DependentRebuilds::default();
+        let shadow = self.shadow_column(table, column, ty, collation, using);
+        match change {
+            TypeChangeCost::Rewrite => {
+                let from = old
+                    .as_ref()
+                    .map_or_else(String::new, |old| format!(" from {}", old.ty));
+                let message = format!(
+                    "Changing {column}{from} to {ty} rewrites the table and its indexes while reads and writes are blocked."
+                );
+                self.danger(table, "H24", message, shadow.clone());
+                effect = Effect::rewriting();
+            }
+            TypeChangeCost::FreeInUtc if !self.context.utc => {
+                let message = format!(
+                    "Unless the session's time zone is UTC, each value of {column} is converted and the table is rewritten \
+                     while reads and writes are blocked."
+                );
+                let safe = format!(
+                    "-- only if the values are meant as UTC:\nSET timezone = 'UTC';\n{}",
+                    self.alter(table, &[sql.to_owned()])
+                );
+                self.danger(table, "H25", message, safe);
+                effect = Effect::rewriting();
+            }
+            TypeChangeCost::FreeInUtc => self.find_rebuilt_indexes(table, column, true, &mut rebuilds),
+            TypeChangeCost::Free { same_operators } => self.find_rebuilt_indexes(table, column, !same_operators, &mut rebuilds),
+            TypeChangeCost::UnknownOftenFree => {
+                let message = format!(
+                    "The current type of {column} is unknown. Changing to {ty} rewrites the table unless the current type is \
+                     varchar, text or the same type with a smaller limit. Use --schema to check."
+                );
+                self.add_relation_finding(table, "H24", Severity::Warning, message, String::new());
+            }
+            TypeChangeCost::UnknownLikelyRewrite => {
+                let message = format!(
+                    "The current type of {column} is unknown. Unless it is {ty} with a smaller limit, the table is rewritten \
+                     while reads and writes are blocked. Use --schema to check."
+                );
+                self.danger(table, "H24", message, shadow.clone());
+                effect = Effect::rewriting();
+            }
+        }
+        if let Some(collation) = collation {
+            let indexed = self
+                .catalog
+                .indexes_of(table)
+                .any(|(_, index)| index.keys.iter().flatten().any(|key| key == column));
+            if indexed || !self.catalog.complete {
+                let message = format!(
+                    "Collation {collation} changes the sort order, so the indexes on {column} are rebuilt while reads and \
+                     writes are blocked."
+                );
+                let safe = format!(
+                    "CREATE INDEX CONCURRENTLY ON {table} (({} COLLATE {collation}));\n-- then let queries name \
+                     the collation, and drop the old index CONCURRENTLY",
+                    quote(column)
+                );
+                self.danger(table, "H30", message, safe);
+                effect.scan = true;
+            }
+        }
+        self.find_revalidated_checks(table, column, &mut rebuilds);
+        self.find_revalidated_foreign_keys(table, column, &mut rebuilds);
+        if !rebuilds.dangers.is_empty() {
+            effect.scan = true;
+            let safe = if effect.rewrite || rebuilds.needs_shadow_column {
+                shadow
+            } else {
+                rebuilds.safe_form.actions.insert(rebuilds.dropped, sql.to_owned());
+                self.statements(table, &rebuilds.safe_form).join("\n")
+            };
+            for (rule, message) in rebuilds.dangers {
+                self.danger(table, rule, message, safe.clone());
+            }
+        }
+        effect
+    }
+
+    /// Finds the indexes that are rebuilt although the table is not rewritten (H26, H27). `operators` is whether the
+    /// type's operators change.
+    fn find_rebuilt_indexes(&self, table: &Name, column: &str, operators: bool, rebuilds: &mut DependentRebuilds) {
+        for (name, index) in self.catalog.indexes_of(table) {
+            let keyed = index.keys.iter().flatten().any(|key| key == column);
+            let computed = index.expressions.iter().any(|expr| expr.mentions(column));
+            // PostgreSQL rebuilds a partial or expression index that uses the column in any way.
+            let filtered = index.predicate.as_ref().is_some_and(|expr| expr.mentions(column))
+                || keyed && (index.predicate.is_some() || !index.expressions.is_empty());
+            let rule = if computed {
+                "H26"
+            } else if filtered {
+                "H27"
+            } else if keyed && operators {
+                "H24"
+            } else {
+                continue;
+            };
+            let message = format!(
+                "The table is not rewritten, but {name} depends on {column} and is rebuilt while reads and writes are blocked."
+            );
+            rebuilds.dangers.push((rule, message));
+            // A constraint's index has no definition of its own, and cannot be dropped without the constraint.
+            rebuilds.needs_shadow_column |= index.definition.is_empty() || self.catalog.partitioned(table);
+            let kind = if index.unique { "UNIQUE INDEX" } else { "INDEX" };
+            rebuilds
+                .safe_form
+                .before
+                .push(format!("DROP INDEX CONCURRENTLY {name};"));
+            rebuilds.safe_form.after.push(format!(
+                "CREATE {kind} CONCURRENTLY {} ON {table} {};",
+                quote(&name.name),
+                index.definition
+            ));
+        }
+    }
+
+    fn find_revalidated_checks(&mut self, table: &Name, column: &str, rebuilds: &mut DependentRebuilds) {
+        let checks: Vec<Constraint> = self
+            .catalog
+            .table(table)
+            .into_iter()
+            .flat_map(|entry| &entry.constraints)
+            .filter(|constraint| !constraint.not_valid && !constraint.not_enforced)
+            .filter(
+                |constraint| matches!(&constraint.kind, ConstraintKind::Check(expr) if expr.mentions(column)),
+            )
+            .cloned()
+            .collect();
+        for check in checks {
+            let name = check.name.clone().unwrap_or_default();
+            let message = format!(
+                "CHECK constraint {name} uses {column}, so every row is checked again while reads and writes are blocked."
+            );
+            rebuilds.dangers.push(("H28", message));
+            rebuilds.add_local_constraint(self.recreate_constraint(table, &check));
+        }
+    }
+
+    fn find_revalidated_foreign_keys(&mut self, table: &Name, column: &str, rebuilds: &mut DependentRebuilds) {
+        let mut others: Vec<(Name, Name, Constraint)> = Vec::new();
+        for constraint in self
+            .catalog
+            .table(table)
+            .into_iter()
+            .flat_map(|entry| &entry.constraints)
+        {
+            if let ConstraintKind::ForeignKey { columns, parent, .. } = &constraint.kind
+                && columns.iter().any(|name| name == column)
+            {
+                others.push((parent.clone(), table.clone(), constraint.clone()));
+            }
+        }
+        for (child, constraint) in self
+            .catalog
+            .referencing(table)
+            .filter(|(child, _)| *child != table)
+        {
+            if let ConstraintKind::ForeignKey { parent_columns, .. } = &constraint.kind {
+                let primary = self.catalog.table(table).is_some_and(|entry| {
+                    entry.constraints.iter().any(|declared| matches!(&declared.kind, ConstraintKind::PrimaryKey { columns, .. } if columns.iter().any(|name| name == column)))
+                });
+                if parent_columns.iter().any(|name| name == column) || parent_columns.is_empty() && primary {
+                    others.push((child.clone(), child.clone(), constraint.clone()));
+                }
+            }
+        }
+        for (other, referencing, constraint) in others {
+            self.lock(&other, AccessExclusive);
+            self.scan_for_foreign_key(&referencing, &other);
+            let message = format!(
+                "{column} is part of a foreign key between {table} and {other}: both are locked against reads and writes \
+                 while every row is checked again."
+            );
+            rebuilds.dangers.push(("H29", message));
+            rebuilds.needs_shadow_column |= self.catalog.partitioned(&referencing);
+            let safe_form = self.recreate_constraint(&referencing, &constraint);
+            if referencing == *table {
+                rebuilds.add_local_constraint(safe_form);
+            } else {
+                let [drop, add] = safe_form.actions.as_slice() else {
+                    continue;
+                };
+                rebuilds
+                    .safe_form
+                    .before
+                    .push(self.alter(&referencing, std::slice::from_ref(drop)));
+                rebuilds
+                    .safe_form
+                    .after
+                    .push(self.alter(&referencing, std::slice::from_ref(add)));
+                rebuilds.safe_form.after.extend(safe_form.after);
+            }
+        }
+    }
+}
+
+/// The indexes and constraints that a type change rebuilds or revalidates, even without a table rewrite.
+#[derive(Default)]
+struct DependentRebuilds {
+    dangers: Vec<(&'static str, String)>,
+    safe_form: SafeSql,
+    /// The number of DROP subcommands that precede the type change.
+    dropped: usize,
+    /// Whether the dependents cannot be recreated with a few simple statements.
+    needs_shadow_column: bool,
+}
+
+impl DependentRebuilds {
+    /// Adds a constraint of the altered table, which is dropped and added again in the statement that changes the type.
+    fn add_local_constraint(&mut self, safe_form: SafeSql) {
+        let mut actions = safe_form.actions.into_iter();
+        if let Some(drop) = actions.next() {
+            self.safe_form.actions.insert(self.dropped, drop);
+            self.dropped += 1;
+        }
+        self.safe_form.actions.extend(actions);
+        self.safe_form.after.extend(safe_form.after);
+    }
+}
+
+/// Recommends `pgctl ddl expand` for a change that would break applications.
+pub(super) const EXPAND_HINT: &str = "-- To run the old and new applications side by side, pass this statement to expand (docs/ddl.md):\n\
+                                       --   pgctl ddl expand --database NAME --version NAME FILE";

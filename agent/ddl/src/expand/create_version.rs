@@ -1,0 +1,382 @@
+//! Generates the steps that open a new schema version. They leave the old version unchanged, and each can be undone.
+
+use super::contract::drop_helper_objects;
+use super::functions::{self, conversion_sql, backfill_function, first_function, last_function};
+use super::{Expansion, Index, IndexPart, NO_UNDO, Table, basic_step, literal, transaction, views};
+use crate::model::quote;
+use crate::plan::{Class, Step};
+
+/// Returns the steps that open a version.
+///
+/// # Errors
+/// Fails if the expansion cannot be serialized.
+pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
+    let mut steps = vec![register(expansion)?];
+    for (number, table) in expansion.tables.iter().enumerate() {
+        if table.has_shadows() {
+            steps.push(add_shadow_columns(expansion, table, number));
+            steps.push(backfill_step(table));
+            for index in &table.indexes {
+                match table.partitioned {
+                    true => steps.extend(partition_index_steps(table, index)),
+                    false => steps.push(index_step(
+                        &table.sql(),
+                        &index.twin,
+                        index.unique,
+                        &index.definition,
+                        false,
+                    )),
+                }
+            }
+            steps.extend(constraint_steps(table));
+            steps.push(analyze(table));
+            steps.push(verify(table));
+        }
+    }
+    for (number, table) in expansion.tables.iter().enumerate() {
+        steps.push(open_table_step(expansion, table, number));
+    }
+    let version = literal(&expansion.version);
+    steps.push(transaction(
+        vec![format!(
+            "UPDATE pgctl.versions SET state = 'open', changed = pg_catalog.clock_timestamp() WHERE version = {version}"
+        )],
+        Vec::new(),
+        vec![format!(
+            "UPDATE pgctl.versions SET state = 'expanding', changed = pg_catalog.clock_timestamp() WHERE version = {version}"
+        )],
+    ));
+    Ok(steps)
+}
+
+/// Creates the version's schema and records the version in `pgctl.versions`.
+fn register(expansion: &Expansion) -> Result<Step, serde_json::Error> {
+    let schema = expansion.schema();
+    let version = literal(&expansion.version);
+    let mut sql = vec![format!("CREATE SCHEMA {schema}")];
+    for side in ["old", "new"] {
+        sql.push(format!("CREATE SEQUENCE {} MINVALUE 0", expansion.usage_marker(side)));
+    }
+    sql.push(functions::create_usage_recorder(expansion));
+    sql.push(format!(
+        "INSERT INTO pgctl.versions (version, state, expansion) VALUES ({version}, 'expanding', {}::jsonb)",
+        literal(&serde_json::to_string(expansion)?)
+    ));
+    let mut undo = drop_helper_objects(expansion);
+    undo.push(format!("DROP SCHEMA {schema}"));
+    undo.push(format!("DELETE FROM pgctl.versions WHERE version = {version}"));
+    Ok(transaction(sql, Vec::new(), undo))
+}
+
+/// Adds the shadow columns and the trigger that maintains them.
+fn add_shadow_columns(expansion: &Expansion, table: &Table, number: usize) -> Step {
+    let name = table.sql();
+    let (_, trigger) = functions::trigger_names(expansion);
+    let added: Vec<String> = table
+        .shadows()
+        .map(|(_, shadow)| format!("ADD COLUMN {} {}", quote(&shadow.name), shadow.ty))
+        .collect();
+    let mut sql = vec![format!("ALTER TABLE {name} {}", added.join(", "))];
+    if table.partitioned {
+        sql.push(check_partitions_unchanged(table));
+    }
+    for (column, shadow) in table.shadows() {
+        let (old, new) = (quote(&column.name), quote(&shadow.name));
+        let up = conversion_sql(
+            &table.name,
+            &column.name,
+            &format!("it.{old}"),
+            shadow.up.as_deref(),
+        );
+        let down = conversion_sql(
+            &table.new_name,
+            &column.new_name,
+            &format!("it.{new}"),
+            shadow.down.as_deref(),
+        );
+        // EXPLAIN checks the conversion without running it. Otherwise an invalid conversion would fail in the
+        // application's writes.
+        sql.push(format!("EXPLAIN UPDATE {name} AS it SET {new} = {up}"));
+        // Identity values need no reverse conversion, and the server rejects an UPDATE of an identity column.
+        if shadow.identity.is_none() {
+            sql.push(format!("EXPLAIN UPDATE {name} AS it SET {old} = {down}"));
+        }
+    }
+    sql.push(backfill_function(expansion, table, number));
+    sql.push(format!(
+        "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {}()",
+        functions::function_name(expansion, number, "last")
+    ));
+    // The trigger must also fire for rows applied by a subscription.
+    sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
+    if table.partitioned {
+        sql.extend(table.indexes.iter().flat_map(|index| create_parent_indexes(table, index)));
+    }
+    let mut undo = vec![format!("DROP TRIGGER {trigger} ON {name}")];
+    undo.push(drop_shadow_columns(table));
+    transaction(sql, exclusive_locks(table), undo)
+}
+
+/// Returns the statement that drops a table's shadow columns, with their indexes and constraints.
+pub fn drop_shadow_columns(table: &Table) -> String {
+    let dropped: Vec<String> = table
+        .shadows()
+        .map(|(_, shadow)| format!("DROP COLUMN {}", quote(&shadow.name)))
+        .collect();
+    format!("ALTER TABLE {} {}", table.sql(), dropped.join(", "))
+}
+
+pub fn exclusive_locks(table: &Table) -> Vec<(String, String)> {
+    with_partitions(table, "AccessExclusiveLock")
+}
+
+/// Lists a lock on the table and on each of its partitions.
+fn with_partitions(table: &Table, mode: &str) -> Vec<(String, String)> {
+    std::iter::once(table.sql())
+        .chain(table.partitions.iter().cloned())
+        .map(|name| (name, mode.to_owned()))
+        .collect()
+}
+
+/// Builds the backfill step. The assigned NULL is irrelevant, because the trigger computes the value.
+fn backfill_step(table: &Table) -> Step {
+    let name = table.sql();
+    let set: Vec<String> = table
+        .shadows()
+        .map(|(_, shadow)| format!("{} = NULL", quote(&shadow.name)))
+        .collect();
+    let empty: Vec<String> = table
+        .shadows()
+        .map(|(_, shadow)| format!("{} IS NULL", quote(&shadow.name)))
+        .collect();
+    let (set, filter) = (set.join(", "), empty.join(" OR "));
+    let mut step = basic_step(
+        vec![format!("UPDATE {name} SET {set} WHERE {filter}")],
+        Class::Backfill {
+            table: name,
+            set,
+            filter,
+        },
+    );
+    step.undo = vec![NO_UNDO.to_owned()];
+    step
+}
+
+fn index_step(table: &str, twin: &str, unique: bool, definition: &str, if_exists: bool) -> Step {
+    let twin = quote(twin);
+    let kind = if unique { "UNIQUE INDEX" } else { "INDEX" };
+    basic_step(
+        vec![format!(
+            "CREATE {kind} CONCURRENTLY {twin} ON {table} {definition}"
+        )],
+        Class::CreateIndex {
+            table: table.to_owned(),
+            index: twin,
+            unique,
+            definition: definition.to_owned(),
+            if_exists,
+        },
+    )
+}
+
+/// Returns SQL that fails if the partitions have changed since planning, because an unplanned partition would lack the
+/// new indexes. Failing this early loses no work.
+fn check_partitions_unchanged(table: &Table) -> String {
+    let name = table.sql();
+    let planned: Vec<String> = table.partitions.iter().map(|it| literal(it)).collect();
+    pg_quote::do_block(&format!(
+        "BEGIN IF ARRAY(SELECT relid::pg_catalog.oid FROM pg_catalog.pg_partition_tree({}) WHERE level > 0 ORDER BY 1) <> \
+         ARRAY(SELECT pg_catalog.to_regclass(it)::pg_catalog.oid FROM pg_catalog.unnest(ARRAY[{}]::text[]) it ORDER BY 1) THEN RAISE \
+         EXCEPTION {}; END IF; END",
+        literal(&name),
+        planned.join(", "),
+        literal(&format!(
+            "the partitions of {} have changed since planning; run `pgctl ddl abort --undo` and expand again",
+            name.replace('%', "%%")
+        ))
+    ))
+}
+
+/// Returns SQL that creates the empty, invalid parent indexes of a partitioned table.
+///
+/// PostgreSQL cannot build a partitioned index CONCURRENTLY. Each partition's index is therefore built separately and
+/// attached, and the parent becomes valid with the last one. The parent is created first so that partitions added in
+/// the meantime get their index automatically.
+fn create_parent_indexes(table: &Table, index: &Index) -> Vec<String> {
+    let kind = if index.unique { "UNIQUE INDEX" } else { "INDEX" };
+    let empty = |twin: &str, on: &str, definition: &str| {
+        format!("CREATE {kind} {} ON ONLY {on} {definition}", quote(twin))
+    };
+    let mut sql = vec![empty(&index.twin, &table.sql(), &index.definition)];
+    for part in index.parts.iter().filter(|part| !part.leaf) {
+        sql.push(empty(&part.twin_name, &part.table, &part.definition));
+        sql.push(format!(
+            "ALTER INDEX {} ATTACH PARTITION {}",
+            part.above, part.twin
+        ));
+    }
+    sql
+}
+
+fn partition_index_steps(table: &Table, index: &Index) -> Vec<Step> {
+    let leaves: Vec<&IndexPart> = index.parts.iter().filter(|part| part.leaf).collect();
+    let mut steps: Vec<Step> = leaves
+        .iter()
+        .map(|part| index_step(&part.table, &part.twin_name, index.unique, &part.definition, true))
+        .collect();
+    if leaves.is_empty() {
+        return steps;
+    }
+    // Attaching locks each new index exclusively, which conflicts with queries because they lock all indexes of a
+    // partition.
+    let locks = leaves
+        .iter()
+        .map(|part| (part.twin.clone(), "AccessExclusiveLock".to_owned()));
+    let pairs: Vec<String> = leaves
+        .iter()
+        .map(|part| format!("[{}, {}]", literal(&part.above), literal(&part.twin)))
+        .collect();
+    // Skip partitions that have been dropped or detached in the meantime.
+    let attached = pg_quote::do_block(&format!(
+        "DECLARE it text[]; BEGIN FOREACH it SLICE 1 IN ARRAY ARRAY[{}] LOOP \
+         IF EXISTS (SELECT FROM pg_catalog.pg_index i JOIN pg_catalog.pg_inherits p ON p.inhrelid = i.indrelid \
+         WHERE i.indexrelid = pg_catalog.to_regclass(it[2])) THEN \
+         EXECUTE pg_catalog.format('ALTER INDEX %s ATTACH PARTITION %s', it[1], it[2]); END IF; END LOOP; END",
+        pairs.join(", ")
+    ));
+    // Dropping the parent index also drops the attached indexes.
+    let undo = format!(
+        "DROP INDEX IF EXISTS {}.{}",
+        quote(&table.schema),
+        quote(&index.twin)
+    );
+    steps.push(transaction(vec![attached], locks.collect(), vec![undo]));
+    steps
+}
+
+/// Returns SQL that fails if a new partitioned index is invalid because a partition lacks its index.
+fn check_indexes_valid(table: &Table) -> Option<String> {
+    let twins: Vec<String> = table
+        .indexes
+        .iter()
+        .filter(|_| table.partitioned)
+        .map(|index| literal(&format!("{}.{}", quote(&table.schema), quote(&index.twin))))
+        .collect();
+    (!twins.is_empty()).then(|| {
+        pg_quote::do_block(&format!(
+            "DECLARE it text; BEGIN FOREACH it IN ARRAY ARRAY[{}] LOOP IF NOT EXISTS (SELECT FROM pg_catalog.pg_index \
+             WHERE indexrelid = pg_catalog.to_regclass(it) AND indisvalid) THEN RAISE EXCEPTION 'the new index % is not valid; create the missing partition index that `pgctl ddl janitor` reports, then run `pgctl ddl resume`', it; END IF; END LOOP; \
+             END",
+            twins.join(", ")
+        ))
+    })
+}
+
+/// Returns steps that add the old columns' constraints to the shadow columns as NOT VALID, and validate each in a
+/// separate step.
+fn constraint_steps(table: &Table) -> Vec<Step> {
+    let name = table.sql();
+    let not_null = table.shadows().filter_map(|(_, shadow)| {
+        let constraint = shadow.not_null.as_ref()?;
+        Some((
+            quote(constraint),
+            format!("CHECK ({} IS NOT NULL)", quote(&shadow.name)),
+            None,
+            true,
+        ))
+    });
+    let migrated = table.constraints.iter().map(|constraint| {
+        (
+            quote(&constraint.twin),
+            constraint.definition.clone(),
+            constraint.parent.clone(),
+            constraint.validated,
+        )
+    });
+    let mut steps = Vec::new();
+    for (constraint, definition, parent, validated) in not_null.chain(migrated) {
+        // Adding a foreign key briefly blocks writes to both tables. Adding a CHECK also blocks reads of its table.
+        let locks = match &parent {
+            Some(parent) => vec![
+                (name.clone(), "ShareRowExclusiveLock".to_owned()),
+                (parent.clone(), "ShareRowExclusiveLock".to_owned()),
+            ],
+            None => exclusive_locks(table),
+        };
+        steps.push(transaction(
+            vec![format!(
+                "ALTER TABLE {name} ADD CONSTRAINT {constraint} {definition} NOT VALID"
+            )],
+            locks,
+            vec![format!("ALTER TABLE {name} DROP CONSTRAINT {constraint}")],
+        ));
+        if validated {
+            steps.push(non_blocking_step(format!(
+                "ALTER TABLE {name} VALIDATE CONSTRAINT {constraint}"
+            )));
+        }
+    }
+    steps
+}
+
+fn analyze(table: &Table) -> Step {
+    let columns: Vec<String> = table.shadows().map(|(_, shadow)| quote(&shadow.name)).collect();
+    non_blocking_step(format!("ANALYZE {} ({})", table.sql(), columns.join(", ")))
+}
+
+/// Builds a step that checks that every row, backfilled or written since, has the correct shadow value.
+fn verify(table: &Table) -> Step {
+    let name = table.sql();
+    let differ: Vec<String> = table
+        .shadows()
+        .map(|(column, shadow)| {
+            let value = format!("it.{}", quote(&column.name));
+            let up = conversion_sql(&table.name, &column.name, &value, shadow.up.as_deref());
+            format!(
+                "record_image_ne(ROW(it.{}), ROW(CAST({up} AS {})))",
+                quote(&shadow.name),
+                shadow.ty.split(" COLLATE ").next().unwrap_or(&shadow.ty)
+            )
+        })
+        .collect();
+    non_blocking_step(pg_quote::do_block(&format!(
+        "DECLARE wrong bigint; BEGIN SELECT count(*) INTO wrong FROM {name} AS it WHERE {}; IF wrong > 0 THEN RAISE \
+         EXCEPTION {}, wrong; END IF; END",
+        differ.join(" OR "),
+        literal(&format!(
+            "% rows of {} have a new column value that differs from the converted old value; check that the conversion is deterministic",
+            name.replace('%', "%%")
+        ))
+    )))
+}
+
+/// Builds a step that blocks no other session and needs no undo.
+fn non_blocking_step(sql: String) -> Step {
+    transaction(vec![sql], Vec::new(), vec![NO_UNDO.to_owned()])
+}
+
+/// Builds the step that makes the new version writable. Its lock waits for running writers, so that none still uses the
+/// one-way backfill function.
+fn open_table_step(expansion: &Expansion, table: &Table, number: usize) -> Step {
+    let name = table.sql();
+    let (trigger, _) = functions::trigger_names(expansion);
+    let mut sql = Vec::new();
+    let mut undo = vec![format!("DROP VIEW {}", expansion.view(table))];
+    let mut locks = Vec::new();
+    if table.has_shadows() {
+        locks.extend(with_partitions(table, "ShareRowExclusiveLock"));
+        let function = functions::function_name(expansion, number, "first");
+        sql.push(first_function(expansion, table, number));
+        sql.push(format!(
+            "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {function}()"
+        ));
+        sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
+        sql.push(last_function(expansion, table, number));
+        // Check after creating the trigger, whose lock prevents new partitions from being added.
+        sql.extend(check_indexes_valid(table));
+        undo.push(format!("DROP TRIGGER {trigger} ON {name}"));
+        undo.push(backfill_function(expansion, table, number));
+    }
+    sql.extend(views::create_view(expansion, table));
+    transaction(sql, locks, undo)
+}

@@ -1,0 +1,532 @@
+//! Validates a requested change against the actual schema, and determines which objects must be migrated.
+
+use super::change::{Change, ColumnChange, TableChange};
+use super::facts::{ColumnFacts, ConstraintFacts, Facts, IndexFacts, State, TableFacts, Version};
+use super::rename_columns::rename_columns;
+use super::{Column, Constraint, Expansion, Identity, Index, Key, Shadow, Table, literal};
+use crate::model::{Name, identifier, quote};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum length of a version name in bytes. It is limited because other names contain it.
+const VERSION_MAX: usize = 40;
+/// The name prefix of shadow columns, indexes and constraints until they replace the originals.
+const PREFIX: &str = "pgctl_new_";
+
+/// Risks that the operator has explicitly accepted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Overrides {
+    /// Subscribers already have the shadow columns, or do not replicate columns that they lack.
+    pub published: bool,
+    /// A NULL that the new application inserts into a column with a default is replaced by that default.
+    pub null_becomes_default: bool,
+}
+
+/// An expansion that passed validation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ValidatedExpansion {
+    pub expansion: Expansion,
+    /// Caveats to show to the operator before the rollout.
+    pub notes: Vec<String>,
+}
+
+/// Validates `change` and describes the expansion that implements it.
+///
+/// # Errors
+/// Returns one message for each object that cannot be migrated, with a remedy.
+pub fn validate_change(
+    version: &str,
+    change: &Change,
+    facts: &Facts,
+    versions: &[Version],
+    overrides: Overrides,
+) -> Result<ValidatedExpansion, Vec<String>> {
+    let mut errors = version_name_errors(version, facts);
+    let mut notes = Vec::new();
+    let mut tables = Vec::new();
+    for (name, requested) in &change.tables {
+        let written = name.to_string();
+        let Some(table) = facts.tables.iter().find(|table| table.written == written) else {
+            errors.push(format!("table {written} does not exist"));
+            continue;
+        };
+        let mut validator = TableValidator {
+            name,
+            table,
+            facts,
+            versions,
+            overrides,
+            errors: Vec::new(),
+            notes: Vec::new(),
+        };
+        tables.push(validator.table(requested));
+        errors.append(&mut validator.errors);
+        notes.append(&mut validator.notes);
+    }
+    if !errors.is_empty() {
+        return Err(errors);
+    }
+    notes.push(
+        "a view cannot be the target of COPY, and MERGE into a view requires PostgreSQL 17 or later"
+            .to_owned(),
+    );
+    Ok(ValidatedExpansion {
+        expansion: Expansion {
+            version: version.to_owned(),
+            server_version: facts.server_version,
+            tables,
+        },
+        notes,
+    })
+}
+
+fn version_name_errors(version: &str, facts: &Facts) -> Vec<String> {
+    let mut errors = Vec::new();
+    let plain = version
+        .bytes()
+        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
+    if !plain || version.is_empty() || version.len() > VERSION_MAX || version.starts_with("pg") {
+        errors.push(format!(
+            "invalid version name {version:?}: use 1 to {VERSION_MAX} lowercase letters, digits or underscores, not starting with \"pg\", such as app_v2"
+        ));
+    } else if facts.schemas.iter().any(|schema| schema == version) {
+        errors.push(format!(
+            "schema \"{version}\" already exists; choose another version name (see `pgctl ddl versions`)"
+        ));
+    }
+    if !facts.may_create {
+        errors.push(
+            "the rollout role is not permitted to create schemas; use GRANT CREATE ON DATABASE to allow it"
+                .to_owned(),
+        );
+    }
+    errors
+}
+
+pub(super) struct TableValidator<'a> {
+    pub name: &'a Name,
+    pub table: &'a TableFacts,
+    pub facts: &'a Facts,
+    versions: &'a [Version],
+    overrides: Overrides,
+    errors: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+impl TableValidator<'_> {
+    pub fn reject(&mut self, why: impl std::fmt::Display) {
+        self.errors.push(format!("{}: {why}", self.name));
+    }
+
+    fn table(&mut self, requested: &TableChange) -> Table {
+        let facts = self.table;
+        let shadowed = requested.columns.values().any(|column| column.ty.is_some());
+        self.check_table(shadowed);
+        let mut columns = Vec::new();
+        let mut taken: Vec<String> = facts.columns.iter().map(|column| column.name.clone()).collect();
+        for column in &facts.columns {
+            let change = requested.columns.get(&column.name).cloned().unwrap_or_default();
+            let shadow = change
+                .ty
+                .is_some()
+                .then(|| self.shadow(column, &change, &mut taken));
+            columns.push(Column {
+                name: column.name.clone(),
+                new_name: change.rename.clone().unwrap_or_else(|| column.name.clone()),
+                grants: column.grants.clone(),
+                shadow,
+            });
+        }
+        for name in requested.columns.keys() {
+            if facts.column(name).is_none() {
+                self.reject(format!("column {name} does not exist"));
+            }
+        }
+        for (at, column) in columns.iter().enumerate() {
+            let taken = |other: &Column| other.new_name == column.new_name || other.name == column.new_name;
+            if column.new_name != column.name
+                && columns
+                    .iter()
+                    .enumerate()
+                    .any(|(other, it)| other != at && taken(it))
+            {
+                self.reject(format!("two columns would be named {}", column.new_name));
+            }
+        }
+        let mut table = Table {
+            schema: facts.schema.clone(),
+            name: facts.name.clone(),
+            new_name: requested.rename.clone().unwrap_or_else(|| facts.name.clone()),
+            columns,
+            grants: facts.grants.clone(),
+            ..Table::default()
+        };
+        if shadowed {
+            self.migrate_dependents(&mut table);
+            if facts.partitioned() {
+                self.plan_partitions(&mut table);
+            }
+            self.notes.push(format!(
+                "{}: the old application's prepared statements with SELECT * or RETURNING * fail once with \"cached plan must \
+                 not change result type\", as after any ADD COLUMN",
+                self.name
+            ));
+            for trigger in facts.triggers.iter().filter(|trigger| trigger.at_any_update) {
+                self.notes.push(format!(
+                    "{}: trigger {} fires for every backfilled row",
+                    self.name, trigger.name
+                ));
+            }
+        }
+        for column in table
+            .columns
+            .iter()
+            .filter(|column| column.name != column.new_name)
+        {
+            for trigger in facts
+                .triggers
+                .iter()
+                .filter(|trigger| trigger.mentions(&column.name))
+            {
+                self.notes.push(format!(
+                    "{}: the function of trigger {} seems to use column {}, which will not exist after the version is contracted",
+                    self.name, trigger.name, column.name
+                ));
+            }
+        }
+        table
+    }
+
+    fn check_table(&mut self, shadowed: bool) {
+        let facts = self.table;
+        if !matches!(facts.kind.as_str(), "r" | "p") {
+            self.reject("the relation is not a table");
+        }
+        if !facts.owned {
+            self.reject("the rollout role lacks the privileges of the table's owner");
+        }
+        if facts.row_security && self.facts.server_version < 150_000 {
+            self.reject(
+                "the table uses row security, which views preserve only in PostgreSQL 15 or later (security_invoker)",
+            );
+        }
+        let open = self.versions.iter().find(|version| {
+            version.state != State::Contracted
+                && version
+                    .expansion
+                    .tables
+                    .iter()
+                    .any(|table| table.schema == facts.schema && table.name == facts.name)
+        });
+        if let Some(open) = open {
+            self.reject(format!(
+                "version {} of the table is {}; contract it first (`pgctl ddl contract --version {}`)",
+                open.version,
+                open.state.name(),
+                open.version
+            ));
+        }
+        if facts.partition {
+            self.reject("the table is a partition; alter the partitioned table instead");
+        } else if facts.related && !facts.partitioned() {
+            self.reject("the table uses inheritance; expand supports only standalone and partitioned tables");
+        }
+        if !shadowed {
+            return;
+        }
+        if !facts.keyed {
+            self.reject("the table has no primary key, which the backfill requires; add one");
+        }
+        if facts.forced_row_security {
+            self.reject("forced row security would hide rows from the backfill; disable it temporarily with ALTER TABLE ... NO FORCE ROW LEVEL SECURITY");
+        }
+        let partitions = self.facts.partitions_of(&facts.schema, &facts.name);
+        let publications: BTreeSet<&str> = std::iter::once(facts)
+            .chain(partitions)
+            .flat_map(|table| table.publications.iter().map(String::as_str))
+            .collect();
+        if !publications.is_empty() && !self.overrides.published {
+            let publications: Vec<&str> = publications.into_iter().collect();
+            self.reject(format!(
+                "the table is published by {}, and replication would stop on a subscriber without the shadow columns \
+                 ({PREFIX}...); add them with the new types on every subscriber, then use --subscribers-ready",
+                publications.join(", ")
+            ));
+        }
+    }
+
+    fn shadow(&mut self, column: &ColumnFacts, change: &ColumnChange, taken: &mut Vec<String>) -> Shadow {
+        let name = &column.name;
+        let ty = change.ty.clone().unwrap_or_default();
+        if column.generated {
+            self.reject(format!(
+                "{name} is a generated column; change its expression with `pgctl ddl apply`"
+            ));
+        }
+        if change.up.is_none() || change.down.is_none() {
+            let zoned = |ty: &str| {
+                ty.starts_with("timestamp") || ty.starts_with("time ") || ty == "timetz" || ty == "date"
+            };
+            let both = zoned(&column.ty) && zoned(&ty.to_ascii_lowercase());
+            let differs = column.ty.contains("with time zone")
+                != (ty.to_ascii_lowercase().contains("with time zone")
+                    || ty.to_ascii_lowercase().contains("tz"));
+            if both && differs {
+                self.reject(format!(
+                    "converting column {name} requires a time zone in both directions; add USING {name} AT TIME ZONE 'UTC' \
+                     and, above the statement, -- pgctl:down {name} = {name} AT TIME ZONE 'UTC'"
+                ));
+            }
+        }
+        let identity = self.identity(column, change);
+        let default = match (&change.default, &column.default) {
+            // The new application draws values from the same sequence.
+            _ if identity.is_some() => column
+                .sequence
+                .as_ref()
+                .map(|sequence| format!("pg_catalog.nextval({}::pg_catalog.regclass)", literal(sequence))),
+            (Some(given), _) => given.clone(),
+            (None, Some(_)) if change.up.is_some() => {
+                self.reject(format!(
+                    "column {name} has a default, and its values are converted; specify the new default with ALTER COLUMN {name} SET DEFAULT ..."
+                ));
+                None
+            }
+            (None, old) => old.clone(),
+        };
+        let not_null = change.not_null.unwrap_or(column.not_null);
+        if column.default.is_some() && !not_null && !self.overrides.null_becomes_default {
+            self.reject(format!(
+                "column {name} is nullable and has a default, so an explicit NULL inserted by the new application is treated \
+                 as omitted and becomes the default; use --null-becomes-default if no application inserts NULL, or drop the \
+                 default first"
+            ));
+        }
+        if !column.not_null && not_null && change.up.is_none() {
+            self.reject(format!(
+                "column {name} is nullable only in the old version; specify a replacement for NULL with USING coalesce({name}, \
+                 ...)"
+            ));
+        }
+        if column.not_null && !not_null && change.down.is_none() {
+            self.reject(format!(
+                "column {name} is nullable only in the new version; specify a replacement for NULL with -- pgctl:down {name} = \
+                 coalesce({name}, ...)"
+            ));
+        }
+        self.check_conversions(name, change);
+        let shadow = replacement_name(name, taken);
+        let unprefixed = shadow.strip_prefix(PREFIX).unwrap_or(&shadow);
+        Shadow {
+            not_null: not_null.then(|| format!("pgctl_nn_{unprefixed}")),
+            name: shadow,
+            ty,
+            old_ty: column.ty.clone(),
+            up: change.up.clone(),
+            down: change.down.clone(),
+            default,
+            sequence: column.sequence.clone(),
+            identity,
+            comment: column.comment.clone(),
+            // The default statistics target is -1, or NULL from PostgreSQL 17 on.
+            statistics: column.statistics.filter(|target| *target >= 0),
+        }
+    }
+
+    fn identity(&mut self, column: &ColumnFacts, change: &ColumnChange) -> Option<Identity> {
+        if column.identity.is_empty() {
+            return None;
+        }
+        if change.up.is_some()
+            || change.down.is_some()
+            || change.default.is_some()
+            || change.not_null == Some(false)
+        {
+            self.reject(format!(
+                "{} is an identity column: only a change to a larger type is supported, without conversions or a default",
+                column.name
+            ));
+        }
+        // The sequence of an identity column is in its table's schema.
+        let qualified = column.sequence.as_deref().unwrap_or_default();
+        let schema_prefix = format!("{}.", quote(&self.table.schema));
+        let sequence = qualified.strip_prefix(&schema_prefix).unwrap_or(qualified);
+        let sequence = match sequence.strip_prefix('"').and_then(|name| name.strip_suffix('"')) {
+            Some(name) => name.replace("\"\"", "\""),
+            None => sequence.to_owned(),
+        };
+        Some(Identity {
+            generated: if column.identity == "a" {
+                "ALWAYS"
+            } else {
+                "BY DEFAULT"
+            }
+            .to_owned(),
+            twin: truncated_name(&format!("{PREFIX}{sequence}")),
+            sequence,
+            options: column.sequence_options.clone().unwrap_or_default(),
+        })
+    }
+
+    /// Rejects conversions that use another column. The triggers detect the writing version from which column of the
+    /// pair changed, so a change to a third column would be ambiguous.
+    fn check_conversions(&mut self, name: &str, change: &ColumnChange) {
+        let new_name = change.rename.as_deref().unwrap_or(name);
+        let directions = [
+            ("USING", &change.up, name),
+            ("pgctl:down", &change.down, new_name),
+        ];
+        for (clause, expression, allowed) in directions {
+            let mut others = Vec::new();
+            let columns = &self.table.columns;
+            let _ = rename_columns(expression.as_deref().unwrap_or_default(), |word| {
+                if word != allowed && columns.iter().any(|column| column.name == word) {
+                    others.push(word.to_owned());
+                }
+                None
+            });
+            for other in others {
+                self.reject(format!(
+                    "{clause} of {name} uses {other}, but may use only {allowed}: pgctl detects which version wrote a row from the changed columns"
+                ));
+            }
+        }
+    }
+
+    /// Plans replacements for the indexes and constraints on changing columns, and rejects all other dependents.
+    fn migrate_dependents(&mut self, table: &mut Table) {
+        let facts = self.table;
+        let changed: BTreeMap<i32, (String, String)> = facts
+            .columns
+            .iter()
+            .zip(&table.columns)
+            .filter_map(|(facts, column)| {
+                let shadow = column.shadow.as_ref()?;
+                Some((facts.number, (column.name.clone(), shadow.name.clone())))
+            })
+            .collect();
+        let touched = |numbers: &[i32]| numbers.iter().find_map(|number| changed.get(number));
+        let shadow_name = |name: &str| {
+            changed
+                .values()
+                .find(|(old, _)| old == name)
+                .map(|(_, shadow)| shadow.clone())
+        };
+        for dependent in &facts.dependents {
+            let Some((column, _)) = changed.get(&dependent.column) else {
+                continue;
+            };
+            // Views of earlier versions are dropped when this version is contracted.
+            let is_earlier_version = |schema: &String| self.versions.iter().any(|version| version.version == *schema);
+            if !dependent.view_schema.as_ref().is_some_and(is_earlier_version) {
+                let object = dependent.describe();
+                let hint = if dependent.publication.is_some() {
+                    "temporarily publish the whole table to subscribers that have the new columns, or remove the table from the publication"
+                } else {
+                    "drop it, and recreate it after the version is contracted"
+                };
+                self.reject(format!("{object} depends on {column}: {hint}"));
+            }
+        }
+        for reference in &facts.referenced_by {
+            if let Some((column, _)) = touched(&reference.columns) {
+                self.reject(format!(
+                    "foreign key {} of {} references {column}; drop it, and add it again (NOT VALID, then VALIDATE) after the \
+                     version is contracted",
+                    reference.constraint, reference.table
+                ));
+            }
+        }
+        let mut taken = Vec::new();
+        for index in &facts.indexes {
+            if let Some((column, _)) = touched(index.columns.as_deref().unwrap_or_default()) {
+                self.check_index(index, column);
+                table.indexes.push(Index {
+                    name: index.name.clone(),
+                    twin: replacement_name(&index.name, &mut taken),
+                    unique: index.unique,
+                    definition: rename_columns(&index.definition, shadow_name),
+                    key: index.constraint.as_ref().map(|name| key(name, index)),
+                    parts: Vec::new(),
+                });
+            }
+        }
+        for constraint in &facts.constraints {
+            if touched(constraint.columns.as_deref().unwrap_or_default()).is_some() {
+                let definition = self.constraint_definition(constraint, &shadow_name);
+                table.constraints.push(Constraint {
+                    name: constraint.name.clone(),
+                    twin: replacement_name(&constraint.name, &mut taken),
+                    definition,
+                    validated: constraint.validated,
+                    parent: constraint.parent.clone(),
+                });
+            }
+        }
+    }
+
+    fn check_index(&mut self, index: &IndexFacts, column: &str) {
+        let name = &index.name;
+        if index.exclusion {
+            self.reject(format!(
+                "exclusion constraint {name} uses {column} and cannot be built concurrently; drop it first"
+            ));
+        }
+        if index.replica_identity {
+            self.reject(format!("the replica identity {name} uses {column}: choose another with ALTER TABLE ... REPLICA IDENTITY"));
+        }
+        if !index.valid {
+            self.reject(format!("the index {name} is invalid: see `pgctl ddl janitor`"));
+        }
+    }
+
+    fn constraint_definition(
+        &mut self,
+        constraint: &ConstraintFacts,
+        shadow_name: &impl Fn(&str) -> Option<String>,
+    ) -> String {
+        let definition = constraint.definition.trim_end_matches(" NOT VALID");
+        let Some((local_part, parent)) = definition
+            .split_once(" REFERENCES ")
+            .filter(|_| constraint.kind == "f")
+        else {
+            return rename_columns(definition, shadow_name);
+        };
+        if parent.contains("SET NULL (") || parent.contains("SET DEFAULT (") {
+            self.reject(format!(
+                "foreign key {} has a column list in SET NULL or SET DEFAULT; drop it, and add it again after the version is contracted",
+                constraint.name
+            ));
+        }
+        format!("{} REFERENCES {parent}", rename_columns(local_part, shadow_name))
+    }
+}
+
+fn key(name: &str, index: &IndexFacts) -> Key {
+    let kind = if index.primary { "PRIMARY KEY" } else { "UNIQUE" };
+    let put_off = match (index.deferrable, index.deferred) {
+        (true, true) => "DEFERRABLE INITIALLY DEFERRED",
+        (true, false) => "DEFERRABLE",
+        _ => "",
+    };
+    Key {
+        name: name.to_owned(),
+        kind: kind.to_owned(),
+        put_off: put_off.to_owned(),
+    }
+}
+
+/// Returns an unused name for the replacement of `name`, and adds it to `taken`.
+pub(super) fn replacement_name(name: &str, taken: &mut Vec<String>) -> String {
+    let mut candidate = truncated_name(&format!("{PREFIX}{name}"));
+    let mut number = 1;
+    while taken.contains(&candidate) {
+        number += 1;
+        candidate = truncated_name(&format!("{PREFIX}{number}_{name}"));
+    }
+    taken.push(candidate.clone());
+    candidate
+}
+
+fn truncated_name(name: &str) -> String {
+    identifier::truncate(name).to_owned()
+}

@@ -1,0 +1,193 @@
+//! Parses the constraints of tables, columns and domains.
+
+use super::tokens::{Cursor, SqlToken};
+use crate::model::{Constraint, ConstraintKind, Name, quote};
+
+/// The text to insert, and its position, to turn a column constraint into the equivalent table constraint.
+struct ColumnInsertion {
+    after_tokens: usize,
+    column: String,
+}
+
+impl<'w, 'a> Cursor<'w, 'a> {
+    /// Parses a table constraint, starting at `CONSTRAINT name` or at its first keyword.
+    pub fn table_constraint(&mut self) -> Option<Constraint> {
+        let name = if self.eat("constraint") {
+            self.ident()
+        } else {
+            None
+        };
+        let begin = self.rest();
+        let kind = if self.eat("not null") {
+            ConstraintKind::NotNull {
+                column: self.ident()?,
+            }
+        } else if self.eat("check") {
+            let inner = self.parens();
+            ConstraintKind::Check(self.expr(inner))
+        } else if self.eat("unique") {
+            let (columns, index) = self.index_part();
+            ConstraintKind::Unique { columns, index }
+        } else if self.eat("primary key") {
+            let (columns, index) = self.index_part();
+            ConstraintKind::PrimaryKey { columns, index }
+        } else if self.eat("foreign key") {
+            let columns = self.columns();
+            self.eat("references");
+            let (parent, parent_columns) = self.parent()?;
+            ConstraintKind::ForeignKey {
+                columns,
+                parent,
+                parent_columns,
+            }
+        } else if self.eat("exclude") {
+            self.exclusion()
+        } else {
+            return None;
+        };
+        Some(self.finish_constraint(name, kind, begin, None))
+    }
+
+    /// `EXCLUDE [USING method] (column WITH operator, ...)`.
+    fn exclusion(&mut self) -> ConstraintKind {
+        if self.eat("using") {
+            self.ident();
+        }
+        let columns = self.columns();
+        if self.eat("where") {
+            self.parens();
+        }
+        ConstraintKind::Exclude { columns }
+    }
+
+    /// Parses a column constraint, or returns `None` if none follows. Its body is converted to table-constraint syntax.
+    pub fn column_constraint(&mut self, column: &str, name: Option<String>) -> Option<Constraint> {
+        let begin = self.rest();
+        let mut insertion = ColumnInsertion {
+            after_tokens: 0,
+            column: format!(" ({}) ", quote(column)),
+        };
+        let columns = vec![column.to_owned()];
+        let kind = if self.eat("not null") {
+            insertion = ColumnInsertion {
+                after_tokens: 2,
+                column: format!(" {} ", quote(column)),
+            };
+            ConstraintKind::NotNull {
+                column: column.to_owned(),
+            }
+        } else if self.eat("check") {
+            let inner = self.parens();
+            insertion.column.clear();
+            ConstraintKind::Check(self.expr(inner))
+        } else if self.eat("unique") {
+            self.eat_any(&["nulls not distinct", "nulls distinct"]);
+            insertion.after_tokens = begin.len() - self.rest().len();
+            self.index_part();
+            ConstraintKind::Unique { columns, index: None }
+        } else if self.eat("primary key") {
+            insertion.after_tokens = 2;
+            self.index_part();
+            ConstraintKind::PrimaryKey { columns, index: None }
+        } else if self.eat("references") {
+            insertion.column.insert_str(0, "FOREIGN KEY");
+            let (parent, parent_columns) = self.parent()?;
+            ConstraintKind::ForeignKey {
+                columns,
+                parent,
+                parent_columns,
+            }
+        } else if self.eat("exclude") {
+            insertion.column.clear();
+            self.exclusion()
+        } else {
+            return None;
+        };
+        Some(self.finish_constraint(name, kind, begin, Some(insertion)))
+    }
+
+    /// Parses the column list or USING INDEX clause after UNIQUE or PRIMARY KEY.
+    fn index_part(&mut self) -> (Vec<String>, Option<String>) {
+        if !self.at("using index tablespace") && self.eat("using index") {
+            return (Vec::new(), self.ident());
+        }
+        self.eat_any(&["nulls not distinct", "nulls distinct"]);
+        let columns = self.columns();
+        if self.eat("include") {
+            self.parens();
+        }
+        if self.eat("with") {
+            self.parens();
+        }
+        if self.eat("using index tablespace") {
+            self.ident();
+        }
+        (columns, None)
+    }
+
+    /// `parent (columns) MATCH ... ON DELETE ...`.
+    fn parent(&mut self) -> Option<(Name, Vec<String>)> {
+        let parent = self.name()?;
+        let columns = self.columns();
+        if self.eat("match") {
+            self.ident();
+        }
+        while self.eat_any(&["on delete", "on update"]) {
+            if self.eat("set") {
+                self.ident();
+                self.parens();
+            } else if !self.eat("no action") {
+                self.ident();
+            }
+        }
+        Some((parent, columns))
+    }
+
+    /// Parses the trailing attributes of the constraint that started at `begin`, and builds the constraint.
+    fn finish_constraint(
+        &mut self,
+        name: Option<String>,
+        kind: ConstraintKind,
+        begin: &'w [SqlToken<'a>],
+        insertion: Option<ColumnInsertion>,
+    ) -> Constraint {
+        let words = &begin[..begin.len() - self.rest().len()];
+        let mut body = match insertion {
+            Some(ColumnInsertion { after_tokens, column }) => {
+                let (head, tail) = words.split_at(after_tokens.min(words.len()));
+                format!("{}{column}{}", self.text(head), self.text(tail))
+                    .trim()
+                    .to_owned()
+            }
+            None => self.text(words),
+        };
+        let (mut not_valid, mut not_enforced) = (false, false);
+        loop {
+            let attribute = self.rest();
+            if self.eat("not valid") {
+                not_valid = true;
+            } else if self.eat("not enforced") {
+                not_enforced = true;
+            } else if self.eat_any(&[
+                "not deferrable",
+                "deferrable",
+                "initially deferred",
+                "initially immediate",
+                "no inherit",
+                "inherit",
+            ]) {
+                body.push(' ');
+                body.push_str(&self.text(&attribute[..attribute.len() - self.rest().len()]));
+            } else if !self.eat("enforced") {
+                break;
+            }
+        }
+        Constraint {
+            name,
+            kind,
+            not_valid,
+            not_enforced,
+            body,
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Parses CREATE statements for relations, functions, operators and triggers.
+
+use super::tokens::Cursor;
+use crate::model::{StatementKind, Body, Name};
+
+impl Cursor<'_, '_> {
+    /// Parses the text after `CREATE [TEMP] TABLE`.
+    pub fn create_table(&mut self, temporary: bool) -> Option<StatementKind> {
+        let if_not_exists = self.eat("if not exists");
+        let table = self.name()?;
+        let partition_of = if self.eat("partition of") {
+            self.name()
+        } else {
+            None
+        };
+        if self.eat("of") {
+            self.name();
+        }
+        let (mut columns, mut constraints, mut like) = (Vec::new(), Vec::new(), Vec::new());
+        let inner = self.parens();
+        for mut part in self.subcursor(inner).list() {
+            const CONSTRAINTS: &[&str] = &[
+                "constraint",
+                "check (",
+                "unique",
+                "primary key",
+                "foreign key",
+                "exclude (",
+                "exclude using",
+            ];
+            if part.eat("like") {
+                like.extend(part.name());
+            } else if CONSTRAINTS.iter().any(|word| part.at(word)) || part.at("not null") {
+                constraints.extend(part.table_constraint());
+            } else {
+                columns.extend(part.column());
+            }
+        }
+        let mut inherits = Vec::new();
+        let mut bound = String::new();
+        let mut partition_by = None;
+        let mut reads = Vec::new();
+        let mut from_query = false;
+        while !self.done() {
+            if self.eat("inherits") {
+                let inner = self.parens();
+                inherits = self.subcursor(inner).names();
+            } else if partition_of.is_some() && (self.at("for values") || self.at("default")) {
+                let words = self.until(&["partition by", "using", "with (", "tablespace"]);
+                bound = self.text(words);
+            } else if self.eat("partition by") {
+                let words = self.until(&["using", "with (", "tablespace", "without"]);
+                partition_by = Some(self.text(words));
+            } else if self.eat("as") {
+                from_query = true;
+                reads = self.reads();
+                self.until(&[]);
+            } else {
+                self.step_over();
+            }
+        }
+        Some(StatementKind::CreateTable {
+            table,
+            if_not_exists,
+            temporary,
+            columns,
+            constraints,
+            like,
+            inherits,
+            partition_of,
+            bound,
+            partition_by,
+            reads,
+            from_query,
+        })
+    }
+
+    /// Parses the text after `CREATE [UNIQUE] INDEX`.
+    pub fn create_index(&mut self, unique: bool) -> Option<StatementKind> {
+        let concurrently = self.eat("concurrently");
+        let if_not_exists = self.eat("if not exists");
+        let index = if self.at("on") {
+            None
+        } else {
+            self.name().map(|name| name.name)
+        };
+        self.eat("on");
+        let (table, only) = self.table()?;
+        let definition = self.text(self.rest());
+        let method = if self.eat("using") {
+            self.ident()?
+        } else {
+            "btree".to_owned()
+        };
+        let inner = self.parens();
+        let mut keys = Vec::new();
+        let mut expressions = Vec::new();
+        for mut part in self.subcursor(inner).list() {
+            let key_tokens = part.rest();
+            let is_column = key_tokens.first().is_some_and(super::tokens::SqlToken::is_name)
+                && !key_tokens.get(1).is_some_and(|next| next.is("(") && !key_tokens[0].is("("));
+            if is_column {
+                keys.push(part.ident());
+            } else {
+                keys.push(None);
+                expressions.push(part.expr(key_tokens));
+            }
+        }
+        self.until(&["where"]);
+        let predicate = self.eat("where").then(|| self.expr(self.rest()));
+        Some(StatementKind::CreateIndex {
+            index,
+            table,
+            only,
+            unique,
+            concurrently,
+            if_not_exists,
+            method,
+            keys,
+            expressions,
+            predicate,
+            definition,
+        })
+    }
+
+    /// Parses the text after `CREATE ... VIEW`.
+    pub fn create_view(&mut self, or_replace: bool, materialized: bool) -> Option<StatementKind> {
+        let if_not_exists = self.eat("if not exists");
+        let view = self.name()?;
+        self.until(&["as"]);
+        let body = Body::new(&self.text(self.rest()), "sql");
+        Some(StatementKind::CreateView {
+            view,
+            or_replace,
+            if_not_exists,
+            materialized,
+            reads: self.reads(),
+            body,
+        })
+    }
+
+    /// Parses the text after `CREATE SEQUENCE`.
+    pub fn create_sequence(&mut self) -> Option<StatementKind> {
+        let if_not_exists = self.eat("if not exists");
+        let sequence = self.name()?;
+        self.until(&["owned by"]);
+        Some(StatementKind::CreateSequence {
+            sequence,
+            if_not_exists,
+            owned_by: self.owned_by(),
+        })
+    }
+
+    /// Parses `OWNED BY table.column` or `OWNED BY NONE`, and returns the table.
+    pub fn owned_by(&mut self) -> Option<Name> {
+        if !self.eat("owned by") || self.at("none") {
+            return None;
+        }
+        let mut parts = vec![self.ident()?];
+        while self.eat(".") {
+            parts.extend(self.ident());
+        }
+        parts.pop();
+        let table = parts.pop()?;
+        Some(Name::new(parts.pop(), table))
+    }
+
+    /// Parses the text after `CREATE [OR REPLACE] FUNCTION`.
+    pub fn create_function(&mut self) -> Option<StatementKind> {
+        let name = self.name()?;
+        self.parens();
+        let volatile = !self
+            .rest()
+            .iter()
+            .any(|word| word.is("immutable") || word.is("stable"));
+        let language = self.rest().windows(2).find(|pair| pair[0].is("language"));
+        let language = language.map_or("sql", |pair| pair[1].folded.trim_matches('\''));
+        let body = Body::new(&self.text(self.rest()), language);
+        Some(StatementKind::CreateFunction { name, volatile, body })
+    }
+
+    /// Parses the text after `CREATE OPERATOR` or `CREATE CAST`. Operator classes and families are ignored, because
+    /// they add no implicit calls.
+    pub fn create_operator(&mut self) -> Option<StatementKind> {
+        if self.at("class") || self.at("family") {
+            return None;
+        }
+        let words = self.rest();
+        let at = words
+            .iter()
+            .position(|word| word.is("function") || word.is("procedure"))?;
+        let mut after = self.subcursor(&words[at + 1..]);
+        after.eat("=");
+        Some(StatementKind::CreateOperator {
+            function: after.name()?.name,
+        })
+    }
+
+    /// Parses the text after `CREATE TRIGGER`.
+    pub fn create_trigger(&mut self) -> Option<StatementKind> {
+        let name = self.ident()?;
+        let events = self.until(&["on"]);
+        self.eat("on");
+        let table = self.name()?;
+        let rest = self.rest();
+        let each_row = rest
+            .windows(2)
+            .any(|pair| pair[1].is("row") && (pair[0].is("each") || pair[0].is("for")));
+        self.until(&["execute"]);
+        self.eat_any(&["execute function", "execute procedure"]);
+        Some(StatementKind::CreateTrigger {
+            name,
+            table,
+            on_update: events.iter().any(|word| word.is("update")),
+            each_row,
+            function: self.name().map(|name| name.name).unwrap_or_default(),
+        })
+    }
+}

@@ -1,0 +1,348 @@
+//! Parses queries, session commands, and statements on sequences, types, domains and publications.
+
+use super::calls::calls;
+use super::tokens::{Cursor, SqlTokenKind};
+use crate::model::{StatementKind, DomainAction, Name, SequenceAction, TypeAction};
+
+impl Cursor<'_, '_> {
+    pub fn alter_sequence(&mut self) -> Option<StatementKind> {
+        self.eat("if exists");
+        let sequence = self.name()?;
+        let what = if self.eat("rename to") {
+            SequenceAction::Rename(self.ident()?)
+        } else if self.at("owned by") {
+            SequenceAction::OwnedBy(self.owned_by())
+        } else if self.at("owner")
+            || self.at("set schema")
+            || self.at("set logged")
+            || self.at("set unlogged")
+        {
+            SequenceAction::Other
+        } else {
+            SequenceAction::Options
+        };
+        Some(StatementKind::AlterSequence { sequence, what })
+    }
+
+    pub fn create_domain(&mut self) -> Option<StatementKind> {
+        let domain = self.name()?;
+        self.eat("as");
+        let ty = self.type_name()?;
+        let constrained = self
+            .rest()
+            .windows(2)
+            .any(|pair| pair[0].is("check") || pair[0].is("not") && pair[1].is("null"));
+        Some(StatementKind::CreateDomain {
+            domain,
+            ty,
+            constrained,
+        })
+    }
+
+    pub fn alter_domain(&mut self) -> Option<StatementKind> {
+        let domain = self.name()?;
+        let what = if self.eat("add") {
+            let constraint = self.table_constraint();
+            match constraint {
+                Some(constraint) => DomainAction::AddConstraint {
+                    not_valid: constraint.not_valid,
+                    name: constraint.name,
+                    body: constraint.body,
+                },
+                None => DomainAction::AddConstraint {
+                    not_valid: self.rest().iter().any(|word| word.is("valid")),
+                    name: None,
+                    body: self.text(self.rest()),
+                },
+            }
+        } else if self.eat("validate constraint") {
+            DomainAction::ValidateConstraint(self.ident()?)
+        } else if self.eat("set not null") {
+            DomainAction::SetNotNull
+        } else if self.eat("drop constraint") {
+            DomainAction::DropConstraint
+        } else if self.eat("rename to") {
+            DomainAction::Rename(self.ident()?)
+        } else if self.eat("set schema") {
+            DomainAction::SetSchema(self.ident()?)
+        } else {
+            DomainAction::Other
+        };
+        Some(StatementKind::AlterDomain { domain, what })
+    }
+
+    pub fn alter_type(&mut self) -> Option<StatementKind> {
+        let name = self.name()?;
+        let what = if self.eat("add value") {
+            self.eat("if not exists");
+            TypeAction::AddValue(self.literal()?)
+        } else if self.eat("rename value") {
+            TypeAction::RenameValue
+        } else if self.eat("rename to") {
+            TypeAction::Rename(self.ident()?)
+        } else if self.eat("set schema") {
+            TypeAction::SetSchema(self.ident()?)
+        } else if self.at("add attribute")
+            || self.at("drop attribute")
+            || self.at("alter attribute")
+            || self.at("rename attribute")
+        {
+            TypeAction::Attribute
+        } else {
+            TypeAction::Other
+        };
+        Some(StatementKind::AlterType { name, what })
+    }
+
+    /// Parses the text after `CREATE PUBLICATION` or `ALTER PUBLICATION`.
+    pub fn publication(&mut self, alter: bool) -> Option<StatementKind> {
+        let name = self.ident()?;
+        let mut tables = Vec::new();
+        let mut all_tables = false;
+        if self.eat_any(&[
+            "for all tables",
+            "for tables in schema",
+            "set tables in schema",
+            "add tables in schema",
+        ]) {
+            all_tables = true;
+        } else if self.eat_any(&["for table", "set table", "add table", "drop table"]) {
+            while let Some((table, _)) = self.table() {
+                tables.push(table);
+                self.parens();
+                if self.eat("where") {
+                    self.parens();
+                }
+                if !self.eat(",") {
+                    break;
+                }
+                self.eat("table");
+            }
+        }
+        Some(StatementKind::Publication {
+            name,
+            tables,
+            all_tables,
+            alter,
+        })
+    }
+
+    /// Parses transaction control, SET, COMMENT, GRANT, and commands with unknown effects such as DO.
+    pub fn session(&mut self) -> Option<StatementKind> {
+        if self.eat_any(&["begin", "start transaction"]) {
+            return Some(StatementKind::Begin);
+        }
+        if self.eat_any(&["commit", "end"]) {
+            return Some(if self.at("prepared") {
+                StatementKind::Other("COMMIT PREPARED".to_owned())
+            } else {
+                StatementKind::Commit
+            });
+        }
+        if self.eat_any(&["rollback", "abort"]) {
+            self.eat_any(&["work", "transaction"]);
+            if !self.eat("to") {
+                return Some(StatementKind::Rollback);
+            }
+            self.eat("savepoint");
+            return Some(StatementKind::RollbackTo(self.ident()?));
+        }
+        if self.eat("savepoint") {
+            return Some(StatementKind::Savepoint(self.ident()?));
+        }
+        if self.at("set transaction") || self.at("set constraints") || self.at("set session characteristics")
+        {
+            return Some(StatementKind::Other("SET".to_owned()));
+        }
+        if self.eat("set") {
+            let local = self.eat("local");
+            self.eat("session");
+            let name = if self.eat("time zone") {
+                "timezone".to_owned()
+            } else {
+                let name = self.name()?.to_string();
+                self.eat_any(&["to", "="]);
+                name
+            };
+            let mut value = self.text(self.rest()).trim_matches('\'').to_owned();
+            if name == "search_path"
+                && let Some(first) = self.peek()
+                && first.kind == SqlTokenKind::Plain
+            {
+                value.replace_range(..first.text.len(), &first.folded);
+            }
+            return Some(StatementKind::Set { name, value, local });
+        }
+        if self.eat("reset") {
+            return Some(StatementKind::Set {
+                name: self.text(self.rest()).to_lowercase(),
+                value: "default".to_owned(),
+                local: false,
+            });
+        }
+        for (word, what) in [
+            ("do", "DO"),
+            ("call", "CALL"),
+            ("execute", "EXECUTE"),
+            ("reassign owned", "REASSIGN OWNED"),
+        ] {
+            if self.eat(word) {
+                return Some(StatementKind::Opaque { what });
+            }
+        }
+        if self.eat("comment on") {
+            let on_table = ["table", "view", "materialized view", "index", "sequence"];
+            let table = if on_table.iter().any(|word| self.eat(word)) {
+                self.name()
+            } else if self.eat("column") {
+                let full = self.name()?;
+                full.schema.clone().map(Name::plain)
+            } else if self.eat("constraint") {
+                self.ident();
+                self.eat("on");
+                self.name()
+            } else {
+                None
+            };
+            return Some(StatementKind::Comment { table });
+        }
+        if self.eat_any(&["grant", "revoke"]) {
+            self.until(&["on"]);
+            if !self.eat("on") || self.at("all") {
+                return Some(StatementKind::Grant { tables: Vec::new() });
+            }
+            let other = [
+                "schema",
+                "database",
+                "function",
+                "sequence",
+                "type",
+                "domain",
+                "language",
+                "procedure",
+            ];
+            if other.iter().any(|word| self.at(word)) {
+                return Some(StatementKind::Grant { tables: Vec::new() });
+            }
+            self.eat("table");
+            return Some(StatementKind::Grant { tables: self.names() });
+        }
+        None
+    }
+
+    /// Parses SELECT, INSERT, UPDATE, DELETE, MERGE or COPY, with an optional WITH clause.
+    pub fn query(&mut self) -> Option<StatementKind> {
+        let changes = self.changes_in_with();
+        let query = self.plain_query()?;
+        Some(if changes.is_empty() {
+            query
+        } else {
+            StatementKind::With {
+                changes,
+                query: Box::new(query),
+            }
+        })
+    }
+
+    /// Returns the data-modifying CTEs, as in `WITH gone AS (DELETE FROM t RETURNING a) SELECT ...`.
+    fn changes_in_with(&self) -> Vec<StatementKind> {
+        let mut rest = *self;
+        let mut changes = Vec::new();
+        if !rest.eat("with") {
+            return changes;
+        }
+        loop {
+            rest.until(&["as", "select", "insert", "update", "delete", "merge", "values"]);
+            if !rest.eat("as") {
+                return changes;
+            }
+            rest.eat("not");
+            rest.eat("materialized");
+            match self.subcursor(rest.parens()).query() {
+                Some(StatementKind::With {
+                    changes: inner,
+                    query,
+                }) => {
+                    changes.extend(inner);
+                    changes.extend(Some(*query).filter(changes_rows));
+                }
+                kind => changes.extend(kind.filter(changes_rows)),
+            }
+        }
+    }
+
+    fn plain_query(&mut self) -> Option<StatementKind> {
+        let reads = self.reads();
+        let strings = self.strings();
+        let calls = calls(self.rest());
+        if self.eat("with") {
+            self.until(&["select", "insert", "update", "delete", "merge", "values"]);
+        }
+        if self.eat("insert into") {
+            let table = self.name()?;
+            let from_query = self
+                .rest()
+                .iter()
+                .any(|word| word.is("select") || word.is("table"));
+            return Some(StatementKind::Insert {
+                table,
+                reads,
+                from_query,
+                strings,
+            });
+        }
+        if self.eat("update") {
+            let (table, _) = self.table()?;
+            self.until(&["where"]);
+            return Some(StatementKind::Update {
+                table,
+                filtered: self.at("where"),
+                strings,
+            });
+        }
+        if self.eat("delete from") {
+            let (table, _) = self.table()?;
+            self.until(&["where"]);
+            return Some(StatementKind::Delete {
+                table,
+                filtered: self.at("where"),
+            });
+        }
+        if self.eat("merge into") {
+            let (table, _) = self.table()?;
+            return Some(StatementKind::Update {
+                table,
+                filtered: true,
+                strings,
+            });
+        }
+        if self.eat("copy") {
+            let table = self.name();
+            self.parens();
+            return Some(StatementKind::Copy {
+                table,
+                into: self.at("from"),
+            });
+        }
+        if self.at("select") || self.at("values") || self.at("(") || self.at("table") {
+            let mut reads = reads;
+            if self.eat("table") {
+                reads.extend(self.name());
+            }
+            let locking = self.rest().windows(2).any(|pair| {
+                pair[0].is("for") && (pair[1].is("update") || pair[1].is("share") || pair[1].is("no"))
+            });
+            return Some(StatementKind::Query {
+                reads,
+                locking,
+                strings,
+                calls,
+            });
+        }
+        None
+    }
+}
+
+fn changes_rows(kind: &StatementKind) -> bool {
+    matches!(kind, StatementKind::Insert { .. } | StatementKind::Update { .. } | StatementKind::Delete { .. })
+}

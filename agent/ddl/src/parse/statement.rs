@@ -1,0 +1,334 @@
+//! Determines the kind of a statement from its leading keywords, and parses DROP and utility commands.
+
+use super::tokens::{Cursor, SqlToken};
+use crate::model::{StatementKind, AlteredKind, DroppedKind, IndexAction, ReindexTarget};
+
+/// Builds the model of one statement. A statement that is not known to affect relations becomes [`StatementKind::Other`].
+pub fn read(sql: &str, tokens: &[SqlToken<'_>]) -> StatementKind {
+    let mut cursor = Cursor::new(sql, tokens);
+    let first: Vec<&str> = tokens.iter().take(3).map(|token| token.text).collect();
+    cursor.statement_kind().unwrap_or_else(|| StatementKind::Other(first.join(" ")))
+}
+
+impl Cursor<'_, '_> {
+    fn statement_kind(&mut self) -> Option<StatementKind> {
+        if self.eat("create") {
+            return self.create();
+        }
+        if self.eat("alter") {
+            return self.alter();
+        }
+        if self.eat("drop") {
+            return self.drop();
+        }
+        if self.eat("explain") {
+            return if self.is_analyzed() { self.statement_kind() } else { None };
+        }
+        self.utility().or_else(|| self.query())
+    }
+
+    /// Consumes the options after EXPLAIN, and returns whether they include ANALYZE, which executes the statement.
+    fn is_analyzed(&mut self) -> bool {
+        let options = self.parens();
+        let mut runs = self.eat_any(&["analyze", "analyse"]);
+        for mut option in self.subcursor(options).list() {
+            if option.eat_any(&["analyze", "analyse"]) {
+                let value = option.peek().map_or("on", |word| word.text.trim_matches('\''));
+                runs = !["off", "false", "0"]
+                    .iter()
+                    .any(|off| value.eq_ignore_ascii_case(off));
+            }
+        }
+        self.eat("verbose");
+        runs
+    }
+
+    fn create(&mut self) -> Option<StatementKind> {
+        let or_replace = self.eat("or replace");
+        let temporary = self.eat_any(&[
+            "temporary",
+            "temp",
+            "local temporary",
+            "local temp",
+            "global temporary",
+            "global temp",
+        ]);
+        self.eat("unlogged");
+        if self.eat("table") {
+            self.create_table(temporary)
+        } else if self.eat("foreign table") {
+            self.create_table(false)
+        } else if self.eat("unique index") {
+            self.create_index(true)
+        } else if self.eat("index") {
+            self.create_index(false)
+        } else if self.eat_any(&["recursive view", "view"]) {
+            self.create_view(or_replace, false)
+        } else if self.eat("materialized view") {
+            self.create_view(false, true)
+        } else if self.eat("sequence") {
+            self.create_sequence()
+        } else if self.eat_any(&["constraint trigger", "trigger"]) {
+            self.create_trigger()
+        } else if self.eat_any(&["function", "procedure"]) {
+            self.create_function()
+        } else if self.eat_any(&["operator", "cast"]) {
+            self.create_operator()
+        } else if self.eat("policy") {
+            self.on_table("CREATE POLICY")
+        } else if self.eat("rule") {
+            let name = self.ident()?;
+            self.until(&["to"]);
+            self.eat("to");
+            Some(StatementKind::TableProperty {
+                what: "CREATE RULE",
+                name,
+                table: self.name()?,
+            })
+        } else if self.eat("domain") {
+            self.create_domain()
+        } else if self.eat("type") {
+            let name = self.name()?;
+            Some(StatementKind::CreateType {
+                name,
+                enumeration: self.at("as enum"),
+            })
+        } else if self.eat("publication") {
+            self.publication(false)
+        } else if self.eat("statistics") {
+            self.until(&["from"]);
+            self.eat("from");
+            Some(StatementKind::CreateStatistics { table: self.name() })
+        } else {
+            None
+        }
+    }
+
+    fn alter(&mut self) -> Option<StatementKind> {
+        for (words, what) in [
+            ("table all in tablespace", "tables"),
+            ("index all in tablespace", "indexes"),
+            ("materialized view all in tablespace", "materialized views"),
+        ] {
+            if self.eat(words) {
+                let tablespace = self.ident()?;
+                return Some(StatementKind::MoveAllInTablespace { what, tablespace });
+            }
+        }
+        if self.eat("schema") {
+            let from = self.ident()?;
+            return if self.eat("rename to") {
+                let to = self.ident()?;
+                Some(StatementKind::RenameSchema { from, to })
+            } else {
+                None
+            };
+        }
+        if self.eat("table") {
+            self.alter_table(AlteredKind::Table)
+        } else if self.eat("foreign table") {
+            self.alter_table(AlteredKind::ForeignTable)
+        } else if self.eat("view") {
+            self.alter_table(AlteredKind::View)
+        } else if self.eat("materialized view") {
+            self.alter_table(AlteredKind::MaterializedView)
+        } else if self.eat("index") {
+            self.alter_index()
+        } else if self.eat("sequence") {
+            self.alter_sequence()
+        } else if self.eat("domain") {
+            self.alter_domain()
+        } else if self.eat("type") {
+            self.alter_type()
+        } else if self.eat("publication") {
+            self.publication(true)
+        } else if self.eat("policy") {
+            self.on_table("ALTER POLICY")
+        } else if self.eat("trigger") {
+            self.on_table("ALTER TRIGGER")
+        } else if self.eat("rule") {
+            self.on_table("ALTER RULE")
+        } else {
+            None
+        }
+    }
+
+    /// Parses `name ON table`.
+    fn on_table(&mut self, what: &'static str) -> Option<StatementKind> {
+        self.eat("if exists");
+        let name = self.ident()?;
+        self.eat("on");
+        Some(StatementKind::TableProperty {
+            what,
+            name,
+            table: self.name()?,
+        })
+    }
+
+    fn alter_index(&mut self) -> Option<StatementKind> {
+        self.eat("if exists");
+        let index = self.name()?;
+        let what = if self.eat("rename to") {
+            IndexAction::Rename(self.ident()?)
+        } else if self.eat("attach partition") {
+            IndexAction::Attach(self.name()?)
+        } else if self.eat("set tablespace") {
+            IndexAction::SetTablespace
+        } else if self.at("set (") || self.at("reset (") {
+            IndexAction::SetOptions
+        } else if self.eat("alter") {
+            IndexAction::SetStatistics
+        } else {
+            IndexAction::Other
+        };
+        Some(StatementKind::AlterIndex { index, what })
+    }
+
+    fn drop(&mut self) -> Option<StatementKind> {
+        if self.eat("owned") {
+            return Some(StatementKind::Opaque { what: "DROP OWNED" });
+        }
+        const KINDS: &[(&str, DroppedKind)] = &[
+            ("table", DroppedKind::Table),
+            ("foreign table", DroppedKind::ForeignTable),
+            ("view", DroppedKind::View),
+            ("materialized view", DroppedKind::MaterializedView),
+            ("index", DroppedKind::Index),
+            ("sequence", DroppedKind::Sequence),
+            ("type", DroppedKind::Type),
+            ("domain", DroppedKind::Domain),
+            ("function", DroppedKind::Function),
+            ("procedure", DroppedKind::Function),
+            ("aggregate", DroppedKind::Function),
+            ("routine", DroppedKind::Function),
+            ("schema", DroppedKind::Schema),
+            ("publication", DroppedKind::Publication),
+            ("access method", DroppedKind::Other),
+            ("cast", DroppedKind::Other),
+            ("collation", DroppedKind::Other),
+            ("conversion", DroppedKind::Other),
+            ("extension", DroppedKind::Other),
+            ("foreign data wrapper", DroppedKind::Other),
+            ("language", DroppedKind::Other),
+            ("procedural language", DroppedKind::Other),
+            ("operator", DroppedKind::Other),
+            ("server", DroppedKind::Other),
+            ("text search", DroppedKind::Other),
+            ("transform", DroppedKind::Other),
+        ];
+        for (word, what) in [
+            ("trigger", "DROP TRIGGER"),
+            ("policy", "DROP POLICY"),
+            ("rule", "DROP RULE"),
+        ] {
+            if self.eat(word) {
+                return self.on_table(what);
+            }
+        }
+        let kind = KINDS.iter().find(|(word, _)| self.eat(word))?.1;
+        let concurrently = self.eat("concurrently");
+        let if_exists = self.eat("if exists");
+        let names = self.names();
+        Some(StatementKind::Drop {
+            kind,
+            names,
+            cascade: self.rest().last().is_some_and(|word| word.is("cascade")),
+            if_exists,
+            concurrently,
+        })
+    }
+
+    /// Parses commands other than queries, CREATE, ALTER and DROP.
+    fn utility(&mut self) -> Option<StatementKind> {
+        if self.eat("reindex") {
+            let options = self.parens();
+            let target = if self.eat("index") {
+                ReindexTarget::Index
+            } else if self.eat("table") {
+                ReindexTarget::Table
+            } else if self.eat("schema") {
+                ReindexTarget::Schema
+            } else {
+                self.next();
+                ReindexTarget::Database
+            };
+            let concurrently = self.eat("concurrently") | options.iter().any(|word| word.is("concurrently"));
+            return Some(StatementKind::Reindex {
+                target,
+                name: self.name(),
+                concurrently,
+            });
+        }
+        if self.eat("cluster") {
+            self.parens();
+            self.eat("verbose");
+            return Some(self.repack("CLUSTER", false));
+        }
+        if self.eat("repack") {
+            let options = self.parens();
+            let concurrently = options.iter().any(|word| word.is("concurrently"));
+            return Some(self.repack("REPACK", concurrently));
+        }
+        if self.eat("vacuum") {
+            let options = self.parens();
+            let mut full = options.iter().any(|word| word.is("full"));
+            while self.at("full")
+                || self.at("freeze")
+                || self.at("verbose")
+                || self.at("analyze")
+                || self.at("analyse")
+            {
+                full |= self.eat("full") || self.next().is_none();
+            }
+            return Some(if full {
+                self.repack("VACUUM FULL", false)
+            } else {
+                StatementKind::Vacuum { tables: self.names() }
+            });
+        }
+        if self.eat_any(&["analyze", "analyse"]) {
+            self.parens();
+            self.eat("verbose");
+            return Some(StatementKind::Analyze { tables: self.names() });
+        }
+        if self.eat("truncate") {
+            self.eat("table");
+            let tables = self.names();
+            let cascade = self.rest().iter().any(|word| word.is("cascade"));
+            return Some(StatementKind::Truncate { tables, cascade });
+        }
+        if self.eat("refresh materialized view") {
+            let concurrently = self.eat("concurrently");
+            let view = self.name()?;
+            return Some(StatementKind::RefreshView {
+                view,
+                concurrently,
+                with_data: !self.at("with no data"),
+            });
+        }
+        if self.eat("lock") {
+            self.eat("table");
+            let tables = self.names();
+            let mode = if self.eat("in") {
+                let words = self.until(&["mode"]);
+                words
+                    .iter()
+                    .map(|word| word.folded.clone())
+                    .collect::<Vec<_>>()
+                    .join(" ")
+            } else {
+                "access exclusive".to_owned()
+            };
+            return Some(StatementKind::LockTable { tables, mode });
+        }
+        self.session()
+    }
+
+    fn repack(&mut self, command: &'static str, concurrently: bool) -> StatementKind {
+        StatementKind::Repack {
+            command,
+            tables: self.names(),
+            concurrently,
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! Decides how a statement is resumed, and whether it may wait for its locks.
+
+use super::{Class, Step};
+use crate::batches;
+use crate::catalog::{Catalog, PendingNames, key_names};
+use crate::lint::AnalyzedStatement;
+use crate::model::{StatementKind, ConstraintKind, DroppedKind, Name, ReindexTarget, TableAction, quote};
+use crate::parse::index_parts;
+use crate::analysis::LockMode;
+
+/// Describes how a rollout runs a statement.
+pub struct Classification {
+    pub class: Class,
+    pub sql: String,
+    pub may_wait_for_locks: bool,
+}
+
+/// The first words of non-transactional commands that are not schema changes.
+const UNSUPPORTED_COMMANDS: [&str; 6] = [
+    "create database",
+    "drop database",
+    "create tablespace",
+    "drop tablespace",
+    "alter system",
+    "create subscription",
+];
+
+/// Classifies one statement, or returns the reason why a rollout cannot run it.
+pub fn classify(
+    analyzed: &AnalyzedStatement,
+    catalog: &Catalog,
+    in_transaction: bool,
+    as_written: bool,
+    earlier: &[Step],
+) -> Result<Classification, String> {
+    let statement = &analyzed.statement;
+    let command = statement
+        .sql
+        .split_whitespace()
+        .take(2)
+        .collect::<Vec<_>>()
+        .join(" ");
+    if UNSUPPORTED_COMMANDS.contains(&command.to_ascii_lowercase().as_str()) {
+        return Err(format!("{command} is not a schema change; run it manually"));
+    }
+    let outside = classify_non_transactional(&statement.kind, &statement.sql, catalog, earlier)?;
+    if let Some((class, sql)) = outside {
+        if in_transaction {
+            return Err(
+                "the statement cannot run inside a transaction block; move it after the COMMIT".to_owned(),
+            );
+        }
+        return Ok(Classification {
+            class,
+            sql,
+            // VACUUM FULL needs an exclusive lock, and waiting for it blocks all other sessions.
+            may_wait_for_locks: !matches!(
+                statement.kind,
+                StatementKind::Repack {
+                    concurrently: false,
+                    ..
+                }
+            ),
+        });
+    }
+    if let (StatementKind::Update { table, .. }, false, false) = (&statement.kind, in_transaction, as_written)
+        && let table = catalog.resolve(table)
+        && let Ok(parts) = batches::split_update(&statement.sql, &table, catalog)
+        && can_batch(&table, &parts.columns, catalog)?
+    {
+        let class = Class::Backfill {
+            table: parts.table,
+            set: parts.set,
+            filter: parts.filter,
+        };
+        return Ok(Classification {
+            class,
+            sql: statement.sql.clone(),
+            may_wait_for_locks: true,
+        });
+    }
+    Ok(Classification {
+        class: Class::Transaction,
+        sql: statement.sql.clone(),
+        may_wait_for_locks: takes_only_weak_locks(analyzed),
+    })
+}
+
+/// Returns whether an update can be batched by primary key. Fails if it cannot and the table may be in use.
+fn can_batch(table: &Name, updated_columns: &[String], catalog: &Catalog) -> Result<bool, String> {
+    if catalog.table(table).is_none() {
+        // The table is not in the catalog, so leave the check to the server.
+        return Ok(true);
+    }
+    let reason = match primary_key(table, catalog) {
+        None => format!("table {table} has no primary key, which batching requires"),
+        Some(key) => match key.iter().find(|column| updated_columns.contains(column)) {
+            // A row whose key moves ahead of the current batch would be updated again by a later batch.
+            Some(column) => {
+                format!("the update changes {column}, which is part of the primary key used for batching")
+            }
+            None => return Ok(true),
+        },
+    };
+    if catalog.is_new(table) {
+        return Ok(false);
+    }
+    Err(format!(
+        "{reason}; put the statement between BEGIN and COMMIT to run it without batches, which locks its rows until it ends"
+    ))
+}
+
+/// Returns the primary key columns. A partition without its own key uses its parent's.
+fn primary_key<'c>(table: &Name, catalog: &'c Catalog) -> Option<&'c [String]> {
+    let entry = catalog.table(table)?;
+    let declared = entry
+        .constraints
+        .iter()
+        .find_map(|constraint| match &constraint.kind {
+            ConstraintKind::PrimaryKey { columns, .. } => Some(columns.as_slice()),
+            _ => None,
+        });
+    let inherited = || {
+        let inherited = entry.parents.first().filter(|_| entry.bound.is_some());
+        primary_key(inherited?, catalog)
+    };
+    declared.or_else(inherited)
+}
+
+/// Classifies a statement that must run outside a transaction. Returns `None` for other statements.
+fn classify_non_transactional(
+    statement_kind: &StatementKind,
+    sql: &str,
+    catalog: &Catalog,
+    earlier: &[Step],
+) -> Result<Option<(Class, String)>, String> {
+    Ok(match statement_kind {
+        StatementKind::CreateIndex {
+            concurrently: true, ..
+        } => Some(create_index(statement_kind, sql, catalog, earlier)?),
+        StatementKind::Drop {
+            kind: DroppedKind::Index,
+            names,
+            concurrently: true,
+            if_exists,
+            ..
+        } => match names.as_slice() {
+            [index] => Some((
+                Class::DropIndex {
+                    index: index.to_string(),
+                    if_exists: *if_exists,
+                },
+                sql.to_owned(),
+            )),
+            _ => {
+                return Err(
+                    "DROP INDEX CONCURRENTLY drops one index at a time; use one statement per index"
+                        .to_owned(),
+                );
+            }
+        },
+        StatementKind::Reindex {
+            target,
+            name: Some(name),
+            concurrently: true,
+        } => match target {
+            ReindexTarget::Index | ReindexTarget::Table => Some((
+                Class::Reindex {
+                    relation: name.to_string(),
+                },
+                sql.to_owned(),
+            )),
+            ReindexTarget::Schema | ReindexTarget::Database => {
+                return Err("a rollout reindexes one table at a time; specify each table".to_owned());
+            }
+        },
+        StatementKind::Reindex {
+            target: ReindexTarget::Schema | ReindexTarget::Database,
+            ..
+        } => {
+            return Err(
+                "the statement locks every table in turn; use REINDEX TABLE CONCURRENTLY for each table"
+                    .to_owned(),
+            );
+        }
+        StatementKind::AlterTable { table, parts, .. } => parts.iter().find_map(|part| match &part.action {
+            TableAction::DetachPartition {
+                child,
+                concurrently: true,
+                ..
+            } => Some((
+                Class::Detach {
+                    parent: table.to_string(),
+                    child: child.to_string(),
+                },
+                sql.to_owned(),
+            )),
+            _ => None,
+        }),
+        StatementKind::Vacuum { .. } => Some((Class::NonTransactional, sql.to_owned())),
+        StatementKind::Repack {
+            command,
+            tables,
+            concurrently,
+        } => match tables.as_slice() {
+            [] => {
+                return Err(
+                    "the statement locks and rewrites every table in turn; specify each table".to_owned(),
+                );
+            }
+            [_] if *concurrently || *command == "VACUUM FULL" => Some((Class::NonTransactional, sql.to_owned())),
+            [_] => None,
+            _ => {
+                return Err(
+                    "the statement is retried until it acquires its lock; use one statement per table"
+                        .to_owned(),
+                );
+            }
+        },
+        _ => None,
+    })
+}
+
+/// Rewrites CREATE INDEX CONCURRENTLY so that it can be resumed. It names the index so that it can be found again, and
+/// removes IF NOT EXISTS, which would accept an invalid index.
+fn create_index(
+    statement_kind: &StatementKind,
+    sql: &str,
+    catalog: &Catalog,
+    earlier: &[Step],
+) -> Result<(Class, String), String> {
+    let StatementKind::CreateIndex {
+        index,
+        table,
+        keys,
+        unique,
+        ..
+    } = statement_kind
+    else {
+        return Err("expected a CREATE INDEX statement".to_owned());
+    };
+    let parts = index_parts(sql).ok_or("could not parse the index definition; simplify the statement")?;
+    let index = match index {
+        Some(index) => index.clone(),
+        None => choose_index_name(table, keys, catalog, earlier),
+    };
+    let quoted = quote(&index);
+    let kind = if *unique { "UNIQUE INDEX" } else { "INDEX" };
+    let rewritten = format!(
+        "CREATE {kind} CONCURRENTLY {quoted} ON {} {}",
+        parts.table, parts.definition
+    );
+    let class = Class::CreateIndex {
+        table: table.to_string(),
+        index: quoted,
+        unique: *unique,
+        definition: parts.definition,
+        if_exists: false,
+    };
+    Ok((class, rewritten))
+}
+
+/// Returns the index name that the server would choose, avoiding names in the catalog and in earlier steps.
+fn choose_index_name(table: &Name, keys: &[Option<String>], catalog: &Catalog, earlier: &[Step]) -> String {
+    let mut names = PendingNames::default();
+    loop {
+        let name = catalog.choose_name(table, &key_names(keys), "idx", &names);
+        let quoted = quote(&name);
+        let taken = |step: &Step| matches!(&step.class, Class::CreateIndex { index, .. } if *index == quoted);
+        if !earlier.iter().any(taken) {
+            return name;
+        }
+        names.assigned.push(name);
+    }
+}
+
+/// Returns whether the statement is known to take only locks that block neither reads nor writes.
+fn takes_only_weak_locks(analyzed: &AnalyzedStatement) -> bool {
+    let analyzable = !matches!(
+        analyzed.statement.kind,
+        StatementKind::Opaque { .. } | StatementKind::Other(_) | StatementKind::CreateFunction { .. }
+    );
+    let weak = analyzed
+        .verdict
+        .locks
+        .values()
+        .all(|mode| *mode <= LockMode::ShareUpdateExclusive);
+    analyzable && weak && !analyzed.verdict.locks.is_empty()
+}

@@ -1,0 +1,197 @@
+//! Detects from a file's comments or name which migration tool runs it, and whether the tool wraps it in a transaction.
+
+/// Describes how a migration tool runs a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MigrationTool {
+    pub transaction_mode: TransactionMode,
+    /// Names the tool and explains how to disable its transaction. Appended to findings about CONCURRENTLY.
+    pub hint: &'static str,
+    /// Whether only some versions of the tool use a transaction.
+    pub version_dependent: bool,
+}
+
+/// The condition under which a tool runs a file as one transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransactionMode {
+    /// For every file.
+    Always,
+    /// If the file has several statements, because statements sent together form an implicit transaction.
+    IfMultipleStatements,
+    /// Unless every statement must run outside a transaction.
+    UnlessAllConcurrent,
+}
+
+/// The comment prefixes that identify a tool, and those that disable its transaction.
+struct ToolMarkers {
+    identifying: &'static [&'static str],
+    no_transaction: &'static [&'static str],
+    hint: &'static str,
+}
+
+const TOOL_MARKERS: [ToolMarkers; 11] = [
+    ToolMarkers {
+        identifying: &["+goose up", "+goose down"],
+        no_transaction: &["+goose no transaction"],
+        hint: " goose runs the file in a transaction unless it contains `-- +goose NO TRANSACTION`.",
+    },
+    ToolMarkers {
+        identifying: &["migrate:up", "migrate:down"],
+        no_transaction: &["migrate:up transaction:false"],
+        hint: " dbmate runs the file in a transaction unless it contains `-- migrate:up transaction:false`.",
+    },
+    ToolMarkers {
+        identifying: &["+migrate up", "+migrate down"],
+        no_transaction: &["+migrate up notransaction"],
+        hint: " sql-migrate runs the file in a transaction unless it contains `-- +migrate Up notransaction`.",
+    },
+    ToolMarkers {
+        identifying: &["create above / drop below"],
+        no_transaction: &["tern: disable-tx"],
+        hint: " tern runs the file in a transaction unless it contains `---- tern: disable-tx ----`.",
+    },
+    ToolMarkers {
+        identifying: &["up migration", "down migration"],
+        no_transaction: &[],
+        hint: " node-pg-migrate runs an SQL file in a transaction: write this one in JavaScript, with pgm.noTransaction().",
+    },
+    ToolMarkers {
+        identifying: &["liquibase formatted sql"],
+        no_transaction: &[],
+        hint: " Liquibase runs each changeset in a transaction unless it sets runInTransaction:false.",
+    },
+    ToolMarkers {
+        identifying: &["! previous:", "! hash:"],
+        no_transaction: &["! no-transaction"],
+        hint: " graphile-migrate runs the file in a transaction unless it contains `--! no-transaction`.",
+    },
+    ToolMarkers {
+        identifying: &["//@undo"],
+        no_transaction: &[],
+        hint: " MyBatis Migrations runs the file in a transaction unless auto_commit is true.",
+    },
+    ToolMarkers {
+        identifying: &["==== up ====", "==== down ===="],
+        no_transaction: &[],
+        hint: " shmig runs the file in a transaction.",
+    },
+    ToolMarkers {
+        identifying: &["depends:"],
+        no_transaction: &["transactional: false"],
+        hint: " yoyo runs the file in a transaction unless it contains `-- transactional: false`.",
+    },
+    ToolMarkers {
+        identifying: &["> statement-breakpoint"],
+        no_transaction: &[],
+        hint: " Drizzle runs all new files in one transaction.",
+    },
+];
+/// Markers that disable the transaction, for tools that are recognized only by file name or not at all.
+const NO_TRANSACTION_MARKERS: [&str; 3] = ["no-transaction", "atlas:txmode none", "evolve-tx-off"];
+
+/// Returns the tool that runs this file in a transaction, or `None` if there is no sign of one.
+#[must_use]
+pub fn detect_tool(path: &str, text: &str) -> Option<MigrationTool> {
+    let comments: Vec<String> = super::lines(text)
+        .filter_map(|line| line.trim_start().strip_prefix("--"))
+        .map(|comment| {
+            let bare = comment.trim_matches(|c: char| c == '-' || c.is_whitespace());
+            bare.split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
+                .to_ascii_lowercase()
+        })
+        .collect();
+    let has_marker = |markers: &[&str]| {
+        comments
+            .iter()
+            .any(|comment| markers.iter().any(|mark| comment.starts_with(mark)))
+    };
+    if let Some(markers) = TOOL_MARKERS.iter().find(|markers| has_marker(markers.identifying)) {
+        let no_transaction = has_marker(markers.no_transaction)
+            || markers.identifying == ["liquibase formatted sql"]
+                && text.to_ascii_lowercase().contains("runintransaction:false");
+        return (!no_transaction).then_some(MigrationTool {
+            transaction_mode: TransactionMode::Always,
+            hint: markers.hint,
+            version_dependent: false,
+        });
+    }
+    if has_marker(&NO_TRANSACTION_MARKERS) {
+        return None;
+    }
+    by_name(path)
+}
+
+fn by_name(path: &str) -> Option<MigrationTool> {
+    let mut parts = path.rsplit(['/', '\\']);
+    let (file, dir) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let numbered = dir.starts_with(|c: char| c.is_ascii_digit()) && dir.contains('_');
+    let versioned = file.strip_prefix(['V', 'R']).is_some_and(|rest| {
+        rest.contains("__") && (rest.starts_with(|c: char| c.is_ascii_digit()) || rest.starts_with("__"))
+    });
+    let (transaction_mode, hint) = if numbered && file == "up.sql" {
+        (
+            TransactionMode::Always,
+            " Diesel runs the file in a transaction unless its metadata.toml sets run_in_transaction = false.",
+        )
+    } else if numbered && file == "migration.sql" {
+        (
+            TransactionMode::IfMultipleStatements,
+            " Prisma runs the file as one transaction before 7.4, and in later versions if it cannot parse the file: move the \
+             statement to a separate migration.",
+        )
+    } else if file.ends_with(".up.sql") {
+        (
+            TransactionMode::IfMultipleStatements,
+            " The file is sent as a whole and runs as one transaction: move the statement to a separate file (with sqlx, also \
+             put `-- no-transaction` on the first line).",
+        )
+    } else if versioned {
+        (
+            TransactionMode::UnlessAllConcurrent,
+            " Flyway runs the file in a transaction unless every statement uses CONCURRENTLY: move the statement to a separate file.",
+        )
+    } else {
+        return None;
+    };
+    Some(MigrationTool {
+        transaction_mode,
+        hint,
+        version_dependent: file == "migration.sql",
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detects_transaction_mode_from_markers_and_names() {
+        for (path, text, expected) in [
+            ("1.sql", "-- +goose Up\nSELECT 1;", Some(TransactionMode::Always)),
+            ("1.sql", "-- +goose NO TRANSACTION\n-- +goose Up\nSELECT 1;", None),
+            ("1.sql", "--migrate:up\n", Some(TransactionMode::Always)),
+            ("1.sql", "-- migrate:up  transaction:false\n", None),
+            ("1.sql", "-- +migrate Up notransaction\n", None),
+            (
+                "1.sql",
+                "-- +migrate Up\n-- +migrate Down notransaction",
+                Some(TransactionMode::Always),
+            ),
+            ("a/2020-01-01-000000_x/up.sql", "", Some(TransactionMode::Always)),
+            ("a/20200101_x/migration.sql", "", Some(TransactionMode::IfMultipleStatements)),
+            ("a/0001_x.up.sql", "", Some(TransactionMode::IfMultipleStatements)),
+            ("a/0001_x.up.sql", "-- no-transaction\n", None),
+            ("a/V1_2__x.sql", "", Some(TransactionMode::UnlessAllConcurrent)),
+            ("a/R__views.sql", "", Some(TransactionMode::UnlessAllConcurrent)),
+            ("a/0001_x.sql", "SELECT 1;", None),
+            ("Views__all.sql", "", None),
+        ] {
+            assert_eq!(
+                detect_tool(path, text).map(|runner| runner.transaction_mode),
+                expected,
+                "{path}: {text}"
+            );
+        }
+    }
+}

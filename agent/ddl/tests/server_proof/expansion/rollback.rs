@@ -1,0 +1,143 @@
+//! Tests that aborting an expansion at any step restores the old schema and loses no writes.
+
+use super::super::on_each_version;
+use super::side_by_side::{CHANGE, SETUP};
+use super::{Fixture, error_message};
+use ddl::expand::Keep;
+
+/// Writes by the old application, valid at any step.
+const OLD_WRITES: &str = "
+INSERT INTO orders (id, customer, amount, note, parcel) VALUES (5000, 1, 250, 'old', 9);
+UPDATE orders SET amount = amount + 1 WHERE id BETWEEN 100 AND 110;
+";
+/// Writes by the new application, valid once the version is open. The column's type rounds 7.257.
+const NEW_WRITES: &str = "
+INSERT INTO app_v2.orders (id, customer, amount, remark, parcel) VALUES (5001, 2, 7.257, 'new', '11');
+UPDATE app_v2.orders SET amount = amount * 2, parcel = NULL WHERE id = 5000;
+";
+
+const DATA: &str = "SELECT md5(string_agg(format('%s %s %s %s %s', id, customer, amount, note, parcel), ',' ORDER BY id)) FROM public.orders";
+
+#[test]
+fn abort_after_any_step_restores_schema_and_keeps_rows() {
+    on_each_version(async |server| {
+        let fixture = Fixture::new(&server, SETUP).await;
+        let (schema, count) = (fixture.schema().await, fixture.plan(CHANGE).await.len());
+        assert!(count > 15, "only {count} steps");
+        for done in 0..=count {
+            let fixture = Fixture::new(&server, SETUP).await;
+            let plan = fixture.plan(CHANGE).await;
+            for step in &plan[..done] {
+                fixture
+                    .step(step)
+                    .await
+                    .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
+            }
+            fixture.admin.batch_execute(OLD_WRITES).await.expect("old writes");
+            let mut expected = "5000 250 9";
+            if done == count {
+                fixture.admin.batch_execute(NEW_WRITES).await.expect("new writes");
+                let seen = fixture
+                    .query_value("SELECT format('%s %s', amount, parcel) FROM orders WHERE id = 5001")
+                    .await;
+                assert_eq!(
+                    seen, "726 11",
+                    "what the new program wrote, as the old one sees it"
+                );
+                expected = "5000 500 ";
+            }
+            let data = fixture.query_value(DATA).await;
+            fixture
+                .undo(&plan[..done])
+                .await
+                .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
+            assert_eq!(fixture.schema().await, schema, "after {done} steps");
+            assert_eq!(fixture.query_value(DATA).await, data, "behind {done} steps");
+            let row = fixture
+                .query_value("SELECT format('%s %s %s', id, amount, parcel) FROM orders WHERE id = 5000")
+                .await;
+            assert_eq!(row, expected);
+        }
+    });
+}
+
+#[test]
+fn removes_version_left_by_aborted_rollout() {
+    on_each_version(async |server| {
+        let fixture = Fixture::new(&server, SETUP).await;
+        let (schema, count) = (fixture.schema().await, fixture.plan(CHANGE).await.len());
+        for done in [1, 2, 3, count / 2, count - 1, count] {
+            let fixture = Fixture::new(&server, SETUP).await;
+            let plan = fixture.plan(CHANGE).await;
+            fixture.run(&plan[..done]).await.expect("steps");
+            fixture.admin.batch_execute(OLD_WRITES).await.expect("old writes");
+            let data = fixture.query_value(DATA).await;
+            let rollback = fixture.contraction(Keep::Old, Some(1)).await.expect("rollback steps");
+            fixture
+                .run(&rollback)
+                .await
+                .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
+            assert_eq!(fixture.schema().await, schema, "after {done} steps");
+            assert_eq!(fixture.query_value(DATA).await, data, "behind {done} steps");
+        }
+    });
+}
+
+#[test]
+fn rejects_rollback_in_use_and_incomplete_contraction() {
+    on_each_version(async |server| {
+        let fixture = Fixture::new(&server, SETUP).await;
+        fixture.run(&fixture.plan(CHANGE).await).await.expect("it opens");
+        fixture.admin.batch_execute(OLD_WRITES).await.expect("old writes");
+        fixture.admin.batch_execute(NEW_WRITES).await.expect("new writes");
+        let rollback = fixture.contraction(Keep::Old, Some(5)).await.expect("rollback steps");
+        let refused = fixture.run(&rollback).await.expect_err("it is in use");
+        assert!(
+            error_message(&refused).contains("new version was written to"),
+            "{}",
+            error_message(&refused)
+        );
+        assert!(fixture.contraction(Keep::Tables, None).await.is_err());
+
+        fixture
+            .worker
+            .batch_execute("CREATE INDEX since ON orders (amount, note)")
+            .await
+            .expect("an index");
+        let refused = fixture
+            .contraction(Keep::New, None)
+            .await
+            .expect_err("the index would be lost");
+        assert!(refused.join(" ").contains("the index since"), "{refused:?}");
+        fixture
+            .worker
+            .batch_execute("DROP INDEX since; CREATE VIEW v AS SELECT amount FROM orders")
+            .await
+            .expect("a view");
+        let refused = fixture
+            .contraction(Keep::New, None)
+            .await
+            .expect_err("the view would be lost");
+        assert!(refused.join(" ").contains("view public.v"), "{refused:?}");
+        fixture
+            .worker
+            .batch_execute("DROP VIEW v; DROP INDEX pgctl_new_orders_amount")
+            .await
+            .expect("an index less");
+        let refused = fixture
+            .contraction(Keep::New, None)
+            .await
+            .expect_err("its twin is gone");
+        assert!(refused.join(" ").contains("orders_amount"), "{refused:?}");
+        fixture
+            .worker
+            .batch_execute("DROP INDEX orders_amount")
+            .await
+            .expect("an index less");
+        let contraction = fixture
+            .contraction(Keep::New, None)
+            .await
+            .expect("neither is missed");
+        fixture.run(&contraction).await.expect("it is contracted");
+    });
+}

@@ -1,0 +1,375 @@
+//! The worker thread that applies the lease's requests to the packet filter.
+
+use super::error::KernelLeaseError;
+use super::filter::{PacketFilter, PacketFilterState};
+use agent_core::ids::Epoch;
+use agent_core::time::ClockReading;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// The delay before a failed operation is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// A requested or applied state of the filter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FilterState {
+    /// No lease is needed, because no server of this node will write in this epoch or an earlier one. It has stopped,
+    /// or is a standby that will not be promoted in that epoch.
+    Unarmed,
+    /// The lease has expired or has not begun.
+    Closed,
+    /// The lease lasts until this deadline.
+    OpenUntil(ClockReading),
+}
+
+/// The worker's progress and statistics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FilterStatus {
+    /// The number of the newest request that was applied, or dropped because its deadline was too close.
+    pub request: u64,
+    /// The resulting state. [`FilterState::OpenUntil`] expires on its own shortly before its deadline.
+    pub state: FilterState,
+    /// The number of renewals since the start.
+    pub renewals: u64,
+    /// The duration of the slowest renewal.
+    pub slowest: Duration,
+    /// The reason why the newest request is not applied yet or was dropped.
+    pub last_error: Option<KernelLeaseError>,
+    /// Whether the kernel keeps other programs from changing the table.
+    pub protected: bool,
+}
+
+/// A non-blocking handle to the packet filter. Each call only stores a request for the worker thread, and replaces any
+/// request that is still pending.
+///
+/// Requests come from several threads, so each names its epoch. A request is ignored if its epoch is older, or was
+/// ended by [`FilterState::Unarmed`]. A late fence receipt therefore cannot disarm a new primary.
+///
+/// Safety does not depend on the worker being timely: it cannot open the filter beyond the lease, and the filter closes
+/// on its own.
+#[derive(Clone)]
+pub struct KernelLease {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    request: Mutex<FilterRequest>,
+    wake: Condvar,
+    status: watch::Sender<FilterStatus>,
+}
+
+#[derive(Clone, Copy)]
+struct FilterRequest {
+    number: u64,
+    epoch: Epoch,
+    desired: FilterState,
+    /// See [`PacketFilter::keep_connections`].
+    keep_until: Option<ClockReading>,
+    /// See [`KernelLease::prepare_for_exit`].
+    is_exiting: bool,
+}
+
+impl FilterRequest {
+    /// Replaces the request, unless the new one is outdated.
+    fn update(&mut self, epoch: Epoch, desired: FilterState) {
+        let ended = epoch == self.epoch && self.desired == FilterState::Unarmed;
+        if epoch < self.epoch || ended {
+            return;
+        }
+        self.number += 1;
+        self.epoch = epoch;
+        self.desired = desired;
+    }
+}
+
+impl KernelLease {
+    /// Starts the worker thread. The filter is unchanged until the first request.
+    pub fn start(filter: PacketFilter) -> std::io::Result<KernelLease> {
+        let state = match filter.state() {
+            PacketFilterState::Unarmed => FilterState::Unarmed,
+            // A timer that an earlier process has activated cannot be relied on.
+            PacketFilterState::Armed { .. } => FilterState::Closed,
+        };
+        let shared = Arc::new(Shared {
+            request: Mutex::new(FilterRequest {
+                number: 0,
+                epoch: Epoch(0),
+                desired: state,
+                keep_until: None,
+                is_exiting: false,
+            }),
+            wake: Condvar::new(),
+            status: watch::channel(FilterStatus {
+                request: 0,
+                state,
+                renewals: 0,
+                slowest: Duration::ZERO,
+                last_error: None,
+                protected: filter.is_protected(),
+            })
+            .0,
+        });
+        let lease = KernelLease {
+            shared: shared.clone(),
+        };
+        std::thread::Builder::new()
+            .name("kernel-lease".to_owned())
+            .spawn(move || shared.run(filter))?;
+        Ok(lease)
+    }
+
+    /// Requests a state for an epoch of this node, without blocking. Returns the number of this request, or of the one
+    /// that supersedes it, for [`KernelLease::wait_until_applied`].
+    pub fn request_state(&self, epoch: Epoch, desired: FilterState) -> u64 {
+        let mut request = self.shared.lock();
+        request.update(epoch, desired);
+        let number = request.number;
+        drop(request);
+        self.shared.wake.notify_one();
+        number
+    }
+
+    /// See [`PacketFilter::keep_connections`]. Returns the number of the request, without blocking.
+    pub fn keep_connections(&self, until: ClockReading) -> u64 {
+        let mut request = self.shared.lock();
+        request.keep_until = Some(until);
+        request.number += 1;
+        self.shared.wake.notify_one();
+        request.number
+    }
+
+    /// Removes the table unless it is armed, because nft 1.0.6 cannot load its own listing of a persistent table without
+    /// an owner. Returns the number of the order, without waiting.
+    pub fn prepare_for_exit(&self) -> u64 {
+        let mut request = self.shared.lock();
+        request.is_exiting = true;
+        request.number += 1;
+        self.shared.wake.notify_one();
+        request.number
+    }
+
+    /// Stops holding back packets. Call it before killing the server: the held replies then become resets when its
+    /// sockets close, instead of reaching clients after a failover. Blocks briefly.
+    pub fn reset_connections(&self) {
+        let never = ClockReading::default();
+        let latest = *self.shared.lock();
+        if latest.keep_until == Some(never) && self.status().request == latest.number {
+            return;
+        }
+        let (request, began) = (self.keep_connections(never), Instant::now());
+        while self.status().request < request && began.elapsed() < RETRY_DELAY {
+            std::thread::sleep(Duration::from_micros(200));
+        }
+    }
+
+    /// Waits, without a timeout, until this request or a later one is applied. A promotion uses this to wait until the
+    /// filter is armed and open.
+    pub async fn wait_until_applied(&self, request: u64) -> FilterStatus {
+        let mut status = self.watch();
+        // The sender lives as long as `self`.
+        let reached = status
+            .wait_for(|s| s.request >= request)
+            .await
+            .map(|status| status.clone());
+        reached.unwrap_or_else(|_| self.status())
+    }
+
+    /// Returns the current status.
+    #[must_use]
+    pub fn status(&self) -> FilterStatus {
+        self.shared.status.borrow().clone()
+    }
+
+    /// Returns a channel that receives each status change.
+    #[must_use]
+    pub fn watch(&self) -> watch::Receiver<FilterStatus> {
+        self.shared.status.subscribe()
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, FilterRequest> {
+        self.request.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn run(&self, mut filter: PacketFilter) {
+        agent_ports::hardening::set_realtime_priority();
+        let (mut applied, mut kept_until) = (0, None);
+        loop {
+            let request = self.next_order(applied);
+            let began = Instant::now();
+            let outcome = apply_with_repair(&mut filter, request.desired);
+            let took = began.elapsed();
+            if std::mem::replace(&mut kept_until, request.keep_until) != request.keep_until
+                && let Some(until) = kept_until
+                && let Err(error) = filter.keep_connections(until)
+            {
+                tracing::warn!(%error, "could not protect client connections during a suspension");
+            }
+            if request.is_exiting
+                && let Err(error) = filter.remove_if_unarmed()
+            {
+                tracing::warn!(%error, "could not remove the nftables table of the kernel lease");
+            }
+            let failed = !matches!(outcome, Ok(()) | Err(KernelLeaseError::TooLate));
+            self.status.send_modify(|status| {
+                let last_error = outcome.err();
+                if last_error != status.last_error
+                    && let Some(error) = &last_error
+                {
+                    tracing::warn!(%error, "could not update the kernel lease");
+                }
+                status.protected = filter.is_protected();
+                if !failed {
+                    status.request = request.number;
+                    status.state = if last_error.is_some() {
+                        FilterState::Closed
+                    } else {
+                        request.desired
+                    };
+                }
+                if last_error.is_none() && matches!(request.desired, FilterState::OpenUntil(_)) {
+                    status.renewals += 1;
+                    status.slowest = status.slowest.max(took);
+                }
+                status.last_error = last_error;
+            });
+            if failed {
+                std::thread::sleep(RETRY_DELAY);
+            } else {
+                applied = request.number;
+            }
+        }
+    }
+
+    fn next_order(&self, applied: u64) -> FilterRequest {
+        let mut request = self.lock();
+        while request.number == applied {
+            request = self.wake.wait(request).unwrap_or_else(PoisonError::into_inner);
+        }
+        *request
+    }
+}
+
+/// Applies a state, and recreates the table first if another process has changed it.
+fn apply_with_repair(filter: &mut PacketFilter, desired: FilterState) -> Result<(), KernelLeaseError> {
+    match apply(filter, desired) {
+        Err(error @ KernelLeaseError::TableChanged { .. }) => {
+            tracing::warn!(%error, "recreating the nftables table of the kernel lease");
+            filter.recreate()?;
+            apply(filter, desired)
+        }
+        outcome => outcome,
+    }
+}
+
+fn apply(filter: &mut PacketFilter, desired: FilterState) -> Result<(), KernelLeaseError> {
+    match desired {
+        FilterState::Unarmed => filter.disarm(),
+        FilterState::Closed => filter.close(),
+        FilterState::OpenUntil(deadline) => match filter.open_until(deadline) {
+            Err(KernelLeaseError::TooLate) => filter.close().and(Err(KernelLeaseError::TooLate)),
+            outcome => outcome,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::table_id::TableId;
+    use super::*;
+    use nix::sched::{CloneFlags, unshare};
+    use std::path::Path;
+    use std::process::Command;
+
+    fn until(ms: u64) -> FilterState {
+        FilterState::OpenUntil(ClockReading::default().plus(Duration::from_millis(ms)))
+    }
+
+    #[test]
+    fn outdated_request_is_ignored() {
+        let situations = [
+            ("the next renewal", (5, until(1)), (5, until(2)), true),
+            ("the lease is over", (5, until(1)), (5, FilterState::Closed), true),
+            ("a receipt", (5, FilterState::Closed), (5, FilterState::Unarmed), true),
+            ("a receipt, late", (6, until(1)), (5, FilterState::Unarmed), false),
+            ("a renewal, late", (5, FilterState::Unarmed), (5, until(1)), false),
+            ("an end, late", (5, FilterState::Unarmed), (5, FilterState::Closed), false),
+            (
+                "an end of an old epoch, late",
+                (6, until(1)),
+                (5, FilterState::Closed),
+                false,
+            ),
+            ("the next epoch here", (5, FilterState::Unarmed), (6, until(1)), true),
+            ("the first epoch", (0, FilterState::Unarmed), (1, until(1)), true),
+        ];
+        for (situation, (epoch, desired), (new_epoch, new_desired), is_accepted) in situations {
+            let mut request = FilterRequest {
+                number: 7,
+                epoch: Epoch(epoch),
+                desired,
+                keep_until: None,
+                is_exiting: false,
+            };
+            request.update(Epoch(new_epoch), new_desired);
+            assert_eq!(request.number == 8, is_accepted, "{situation}");
+            assert_eq!(request.desired == new_desired, is_accepted, "{situation}");
+        }
+    }
+
+    /// Simulates a kernel older than 6.9, where `nft flush ruleset` removes the table.
+    #[test]
+    fn removed_table_is_recreated_armed() {
+        let outcome = std::thread::spawn(|| {
+            if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
+                test_support::skip("namespaces", error);
+                return;
+            }
+            let listen = ([127, 0, 0, 1], 5432).into();
+            let table_id = TableId::new(listen, Path::new("/var/lib/pgctl"));
+            let clock = Box::new(ClockReading::default);
+            let mut filter = PacketFilter::attach_unprotected(table_id, clock).expect("a table");
+            let flush = || {
+                let exit = Command::new("nft").args(["flush", "ruleset"]).status();
+                assert!(
+                    exit.is_ok_and(|status| status.success()),
+                    "nft; see scripts/install-deps"
+                );
+            };
+            for (first, then) in [
+                (until(60_000), until(60_000)),
+                (until(60_000), FilterState::Closed),
+                (FilterState::Closed, FilterState::Closed),
+                (FilterState::Closed, until(60_000)),
+                (until(60_000), FilterState::Unarmed),
+                (FilterState::Unarmed, until(60_000)),
+            ] {
+                apply_with_repair(&mut filter, first).expect("carried out");
+                flush();
+                apply_with_repair(&mut filter, then).expect("carried out on a new table");
+                let listed = Command::new("nft")
+                    .args(["list", "ruleset"])
+                    .output()
+                    .expect("nft");
+                let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
+                assert_eq!(
+                    listed.contains("elements = { 5432 : jump turn_"),
+                    matches!(then, FilterState::OpenUntil(_)),
+                    "{first:?}, flushed, {then:?}: {listed}"
+                );
+                let armed = listed.contains("set armed {\n\t\ttype inet_service\n\t\telements");
+                assert_eq!(
+                    armed,
+                    then != FilterState::Unarmed,
+                    "{first:?}, flushed, {then:?}: {listed}"
+                );
+            }
+        })
+        .join();
+        if let Err(panic) = outcome {
+            std::panic::resume_unwind(panic);
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! The watchdog thread's logic. The core makes each decision; this module executes it and handles device failures.
+
+use super::{Device, WatchdogLeaseView};
+use agent_core::ids::Epoch;
+use agent_core::time::ClockReading;
+use agent_core::timing::Timing;
+use agent_core::view::{WatchdogReport, WatchdogState};
+use agent_core::watchdog::{WatchdogAction, LeaseObservation, decide};
+use std::time::Duration;
+
+/// The delay before a failed device is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+pub(super) struct WatchdogWorker {
+    device: Box<dyn Device>,
+    /// The timeout `W` in seconds: the requested one, or the effective one once the device is armed.
+    timeout_s: u64,
+    required: bool,
+    armed: Option<Epoch>,
+    limits: Option<KeepaliveLimits>,
+    /// The last device error, and the time before which the device is not retried.
+    failure: Option<(String, ClockReading)>,
+}
+
+/// How long after a renewal keepalives may be sent, for the current timing parameters.
+#[derive(Clone, Copy)]
+struct KeepaliveLimits {
+    timing: Timing,
+    keepalive_window: Option<Duration>,
+    /// The time of the last timing change, and the limit before it. New parameters apply only to renewals sent
+    /// afterward. Until one of those is confirmed, the voters may be bound only by the old ones.
+    previous: Option<(ClockReading, Option<Duration>)>,
+}
+
+impl WatchdogWorker {
+    pub(super) fn new(device: Box<dyn Device>, timeout_s: u64, required: bool) -> WatchdogWorker {
+        // The device may appear later, so each attempt to arm it tries again.
+        let missing = device.check_available().err();
+        let failure = missing.map(|error| (describe_device_error(&device.name(), &error), ClockReading::default()));
+        WatchdogWorker {
+            device,
+            timeout_s,
+            required,
+            armed: None,
+            limits: None,
+            failure,
+        }
+    }
+
+    pub(super) fn step(&mut self, lease: &WatchdogLeaseView) {
+        let keepalive_window = self.keepalive_window(lease);
+        let observation = LeaseObservation {
+            now: lease.now,
+            renewed: lease.renewed.map(|sent| (lease.epoch, sent)),
+            fenced: lease.fenced_epoch,
+            keepalive_window,
+        };
+        match decide(self.armed, &observation) {
+            WatchdogAction::Idle => {}
+            WatchdogAction::Arm(epoch) => self.arm(epoch, lease),
+            WatchdogAction::Keepalive(epoch) => match self.device.keepalive() {
+                Ok(()) => self.armed = Some(epoch),
+                Err(error) => {
+                    tracing::error!(device = self.device.name(), %error, "could not send a keepalive to the watchdog; this machine will be reset");
+                }
+            },
+            WatchdogAction::Disarm => self.close("no longer needed"),
+        }
+    }
+
+    /// Disarms the device for a clean stop of the agent.
+    pub(super) fn stop(&mut self) {
+        if self.armed.is_some() {
+            self.close("agent is stopping");
+        }
+    }
+
+    pub(super) fn report(&self) -> WatchdogReport {
+        let name = self.device.name();
+        let mismatch = self
+            .limits
+            .filter(|limits| limits.keepalive_window.is_none())
+            .map(|limits| describe_timing_mismatch(&limits.timing, self.timeout_s));
+        let (state, detail) = match (self.armed, &self.failure, mismatch) {
+            (Some(_), ..) => (WatchdogState::Armed, name),
+            (None, Some((failure, _)), _) => (WatchdogState::Absent, failure.clone()),
+            (None, None, Some(why)) => (WatchdogState::Absent, why),
+            (None, None, None) => (WatchdogState::Ready, name),
+        };
+        WatchdogReport {
+            required: self.required,
+            timeout_s: self.timeout_s,
+            state,
+            detail,
+        }
+    }
+
+    fn keepalive_window(&mut self, lease: &WatchdogLeaseView) -> Option<Duration> {
+        let timeout_s = self.timeout_s;
+        let limits = self.limits.get_or_insert_with(|| KeepaliveLimits {
+            timing: lease.timing,
+            keepalive_window: lease.timing.watchdog_keepalive_window(timeout_s),
+            previous: None,
+        });
+        if limits.timing != lease.timing {
+            let previous = limits.effective();
+            *limits = KeepaliveLimits {
+                timing: lease.timing,
+                keepalive_window: lease.timing.watchdog_keepalive_window(timeout_s),
+                previous: Some((lease.now, previous)),
+            };
+        }
+        let sent_since = |since: ClockReading| lease.renewed.is_some_and(|sent| sent.all_reached(since));
+        if limits.previous.is_some_and(|(since, _)| sent_since(since)) {
+            limits.previous = None;
+        }
+        limits.effective()
+    }
+
+    fn arm(&mut self, epoch: Epoch, lease: &WatchdogLeaseView) {
+        if self
+            .failure
+            .as_ref()
+            .is_some_and(|(_, until)| !lease.now.any_reached(*until))
+        {
+            return;
+        }
+        let name = self.device.name();
+        let failed = match self.device.arm(self.timeout_s) {
+            Err(error) => describe_device_error(&name, &error),
+            Ok(effective_s) => {
+                self.armed = Some(epoch);
+                if effective_s != self.timeout_s {
+                    self.timeout_s = effective_s;
+                    self.limits = None;
+                    if lease.timing.watchdog_keepalive_window(effective_s).is_none() {
+                        self.close("timeout is too long");
+                    }
+                }
+                if self.armed.is_some() {
+                    tracing::info!(device = name, timeout_s = effective_s, %epoch, "the watchdog is armed");
+                    self.failure = None;
+                    return;
+                }
+                format!("{name}: {}", describe_timing_mismatch(&lease.timing, effective_s))
+            }
+        };
+        tracing::error!(failed, "could not arm the watchdog");
+        self.failure = Some((failed, lease.now.plus(RETRY_DELAY)));
+    }
+
+    fn close(&mut self, why: &str) {
+        match self.device.close() {
+            Ok(()) => {
+                tracing::info!(device = self.device.name(), why, "the watchdog is closed");
+                self.armed = None;
+            }
+            Err(error) => {
+                tracing::error!(device = self.device.name(), %error, "could not close the watchdog; this machine will be reset");
+            }
+        }
+    }
+}
+
+impl KeepaliveLimits {
+    fn effective(&self) -> Option<Duration> {
+        match self.previous {
+            Some((_, previous)) => self.keepalive_window.zip(previous).map(|(now, previous)| now.min(previous)),
+            None => self.keepalive_window,
+        }
+    }
+}
+
+fn describe_device_error(name: &str, error: &std::io::Error) -> String {
+    format!("{name}: {error}; check fencing.watchdog_device and fencing.watchdog_timeout_s")
+}
+
+fn describe_timing_mismatch(timing: &Timing, timeout_s: u64) -> String {
+    let violations: Vec<String> = timing
+        .watchdog_check(timeout_s)
+        .into_iter()
+        .filter(|check| !check.holds)
+        .map(|check| format!("{}: {}", check.rule, check.arithmetic))
+        .collect();
+    format!(
+        "watchdog timeout does not fit the lease timing: {}",
+        violations.join("; ")
+    )
+}

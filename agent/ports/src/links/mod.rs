@@ -1,7 +1,0 @@
-//! Outgoing and incoming agent connections: address resolution and peer authentication.
-
-mod connector;
-mod listener;
-
-pub use connector::Connector;
-pub use listener::{Guest, Visitor, let_in};

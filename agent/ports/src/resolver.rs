@@ -1,0 +1,219 @@
+//! Resolves and caches the addresses of the other agents.
+//!
+//! A resolver may hang, a DNS record may disappear, and an address may change while agents run. Each name is therefore
+//! resolved repeatedly on its own background thread. Cached addresses are kept until a lookup returns new ones.
+//!
+//! *Invariant:* [`AddressCache::cached`] never blocks, and no name waits for another.
+
+use crate::NameResolver;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// After this time a lookup is considered hung, and another one may start.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of concurrent lookups of one name. `MAX_LOOKUPS` is the limit for all names.
+const MAX_LOOKUPS_PER_NAME: usize = 3;
+const MAX_LOOKUPS: usize = 48;
+/// The maximum number of addresses used per name.
+const MAX_ADDRESSES: usize = 4;
+/// The maximum age of a cached result for a new connection. If it is older, the connection waits `REFRESH_WAIT` for a
+/// refresh.
+const CONNECT_MAX_AGE: Duration = Duration::from_secs(1);
+const REFRESH_WAIT: Duration = Duration::from_millis(100);
+/// A name that has never resolved may belong to a host that is still starting, so its warning is delayed.
+const WARN_AFTER: Duration = Duration::from_secs(60);
+
+/// A cache of resolved names. Clones share the same cache.
+#[derive(Clone)]
+pub struct AddressCache(Arc<Shared>);
+
+struct Shared {
+    resolver: Arc<dyn NameResolver>,
+    entries: Mutex<BTreeMap<String, Entry>>,
+    /// The number of completed lookups.
+    finished: watch::Sender<u64>,
+}
+
+#[derive(Default)]
+struct Entry {
+    addresses: Vec<SocketAddr>,
+    /// The start and end time of the latest completed lookup.
+    last: Option<(Instant, Instant)>,
+    /// The start times of the lookups in progress.
+    in_progress: Vec<Instant>,
+    /// When the current series of failures began.
+    failing_since: Option<Instant>,
+    warned: bool,
+}
+
+/// The resolver of the operating system.
+struct SystemResolver;
+
+impl NameResolver for SystemResolver {
+    fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        name.to_socket_addrs().map(Iterator::collect)
+    }
+}
+
+impl Default for AddressCache {
+    /// Returns the process-wide cache, which uses the operating system's resolver.
+    fn default() -> AddressCache {
+        static SYSTEM: OnceLock<AddressCache> = OnceLock::new();
+        SYSTEM.get_or_init(|| AddressCache::new(Arc::new(SystemResolver))).clone()
+    }
+}
+
+impl AddressCache {
+    #[must_use]
+    pub fn new(resolver: Arc<dyn NameResolver>) -> AddressCache {
+        AddressCache(Arc::new(Shared {
+            resolver,
+            entries: Mutex::default(),
+            finished: watch::channel(0).0,
+        }))
+    }
+
+    /// Returns the cached addresses of `name` (`host:port`) without blocking. Starts a background lookup if they are
+    /// older than `max_age`.
+    #[must_use]
+    pub fn cached(&self, name: &str, max_age: Duration) -> Vec<SocketAddr> {
+        // A numeric address needs no lookup.
+        if let Ok(address) = name.parse() {
+            return vec![address];
+        }
+        let now = Instant::now();
+        let mut entries = self.0.lock();
+        let in_progress: usize = entries.values().map(|entry| entry.in_progress.len()).sum();
+        let entry = entries.entry(name.to_owned()).or_default();
+        if in_progress < MAX_LOOKUPS && entry.is_due(max_age, now) && self.spawn_lookup(name, now) {
+            entry.in_progress.push(now);
+        }
+        entry.addresses.clone()
+    }
+
+    /// Returns a receiver that is notified of each completed lookup.
+    #[must_use]
+    pub fn watch(&self) -> watch::Receiver<u64> {
+        self.0.finished.subscribe()
+    }
+
+    /// Starts a lookup on a new thread, and returns whether it started. The thread stores its result once the caller
+    /// has released the cache lock.
+    fn spawn_lookup(&self, name: &str, started_at: Instant) -> bool {
+        let (shared, name) = (Arc::clone(&self.0), name.to_owned());
+        let thread = std::thread::Builder::new().name("names".to_owned());
+        let started = thread.spawn(move || {
+            let found = shared.resolver.resolve(&name);
+            shared.store_result(&name, started_at, found);
+        });
+        if let Err(error) = &started {
+            tracing::warn!(%error, "could not start a thread to resolve host names; raise the thread limit");
+        }
+        started.is_ok()
+    }
+
+    /// Returns the addresses for a new connection. Waits for a lookup if nothing is cached, but only briefly if stale
+    /// addresses exist.
+    pub(crate) async fn resolve_for_connect(&self, name: &str) -> Vec<SocketAddr> {
+        let mut finished = self.watch();
+        let started_at = Instant::now();
+        loop {
+            finished.borrow_and_update();
+            let cached = self.cached(name, CONNECT_MAX_AGE);
+            let current = name.parse::<SocketAddr>().is_ok() || self.0.is_current(name, started_at);
+            if current {
+                return cached;
+            }
+            if cached.is_empty() {
+                // The caller enforces an overall connection timeout.
+                if finished.changed().await.is_err() {
+                    return cached;
+                }
+                continue;
+            }
+            let left = REFRESH_WAIT.saturating_sub(started_at.elapsed());
+            if tokio::time::timeout(left, finished.changed()).await.is_err() {
+                return cached;
+            }
+        }
+    }
+}
+
+impl Entry {
+    fn is_due(&self, max_age: Duration, now: Instant) -> bool {
+        let stale = self.last.is_none_or(|(_, finished)| now - finished >= max_age);
+        let recent_lookup = self.in_progress.iter().any(|started_at| now - *started_at < LOOKUP_TIMEOUT);
+        stale && !recent_lookup && self.in_progress.len() < MAX_LOOKUPS_PER_NAME
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the cached result for `name` is recent enough for a connection requested at `started_at`.
+    fn is_current(&self, name: &str, started_at: Instant) -> bool {
+        let entries = self.lock();
+        let last = entries.get(name).and_then(|entry| entry.last);
+        last.is_some_and(|(_, finished)| finished + CONNECT_MAX_AGE >= started_at)
+    }
+
+    fn store_result(&self, name: &str, started_at: Instant, found: io::Result<Vec<SocketAddr>>) {
+        let mut entries = self.lock();
+        let Some(entry) = entries.get_mut(name) else { return };
+        entry.in_progress.retain(|other| *other != started_at);
+        // A hung lookup may finish after one that started later.
+        if entry.last.is_none_or(|(newest, _)| started_at >= newest) {
+            entry.last = Some((started_at, Instant::now()));
+            let found = found.and_then(|found| match found.is_empty() {
+                true => Err(io::Error::other("host name has no address")),
+                false => Ok(found),
+            });
+            match found {
+                Ok(mut found) => {
+                    found.truncate(MAX_ADDRESSES);
+                    if entry.addresses != found && !entry.addresses.is_empty() {
+                        tracing::info!(
+                            name,
+                            before = format_addresses(&entry.addresses),
+                            now = format_addresses(&found),
+                            "host name resolves to a new address"
+                        );
+                    }
+                    entry.failing_since = None;
+                    entry.warned = false;
+                    entry.addresses = found;
+                }
+                // Keep the previous addresses, which are better than none.
+                Err(error) if !entry.warned => {
+                    let since = *entry.failing_since.get_or_insert_with(Instant::now);
+                    if !entry.addresses.is_empty() || since.elapsed() >= WARN_AFTER {
+                        entry.warned = true;
+                        tracing::warn!(
+                            name, %error, used = format_addresses(&entry.addresses),
+                            "could not resolve the host name of an agent, using its last known address if \
+                             any; check the DNS record"
+                        );
+                    }
+                }
+                Err(_) => {}
+            }
+        }
+        drop(entries);
+        self.finished.send_modify(|finished| *finished += 1);
+    }
+}
+
+fn format_addresses(addresses: &[SocketAddr]) -> String {
+    let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    addresses.join(", ")
+}
+
+#[cfg(test)]
+#[path = "names_tests.rs"]
+mod tests;

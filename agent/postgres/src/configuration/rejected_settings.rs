@@ -1,0 +1,323 @@
+//! Disables and reports the operator's settings that PostgreSQL rejects, so that they never block the agent's own
+//! settings.
+//!
+//! PostgreSQL reads its configuration as a whole. One unknown name makes it reject an entire reload, and one invalid
+//! value or `pg_hba.conf` entry prevents a start. So after a failed reload or start, `postgres` is run to list the
+//! errors, and those settings are disabled. They had no effect anyway.
+
+use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
+use crate::configuration::config_errors::{ConfigProblem, parse_problems};
+use crate::{Instance, PgError, ServerConf, configuration::hba, data_directory::durable_file};
+use agent_core::redact;
+use agent_ports::suggest::closest_match;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// How many times the configuration is checked. PostgreSQL reports invalid values only once all names are valid, and
+/// names only once the syntax is.
+const MAX_ROUNDS: usize = 5;
+/// The comment prefix for a line that the agent has disabled.
+const DISABLED_PREFIX: &str = "# refused by PostgreSQL, and put out of force by pgctl-agent";
+
+/// The disabled settings and the reasons. Those from pgctl's configuration are remembered only in memory, so the next
+/// agent start retries them.
+#[derive(Default)]
+pub(crate) struct RejectedSettings {
+    inner: Mutex<Rejections>,
+}
+
+#[derive(Default)]
+struct Rejections {
+    /// The rejected value and the reason, by parameter name. A different value is tried again.
+    parameters: BTreeMap<String, (String, String)>,
+    /// The reason for each rejected `postgres.hba` entry.
+    hba_entries: BTreeMap<String, String>,
+    /// Descriptions of the lines that were commented out in files.
+    lines: Vec<String>,
+}
+
+impl RejectedSettings {
+    fn lock(&self) -> MutexGuard<'_, Rejections> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn has_parameter(&self, name: &str, value: &str) -> bool {
+        let inner = self.lock();
+        inner
+            .parameters
+            .get(name)
+            .is_some_and(|(rejected_value, _)| rejected_value == value)
+    }
+
+    pub(crate) fn has_hba_entry(&self, line: &str) -> bool {
+        self.lock().hba_entries.contains_key(line)
+    }
+
+    /// Returns a message for each rejected setting.
+    pub(crate) fn messages(&self) -> Vec<String> {
+        let inner = self.lock();
+        let parameters = inner
+            .parameters
+            .iter()
+            .map(|(name, (_, why))| format!("{name} of postgres.parameters: {why}"));
+        let hba_entries = inner
+            .hba_entries
+            .iter()
+            .map(|(line, why)| format!("\"{}\" of postgres.hba: {why}", redact::text(line)));
+        parameters
+            .chain(hba_entries)
+            .chain(inner.lines.iter().cloned())
+            .collect()
+    }
+}
+
+impl Instance {
+    /// Disables the settings in the configuration files that PostgreSQL rejects. Returns whether there were any.
+    pub(crate) fn disable_rejected_settings(&self, conf: &ServerConf) -> Result<bool, PgError> {
+        let mut any_disabled = false;
+        for _ in 0..MAX_ROUNDS {
+            let mut found = false;
+            for problem in self.find_config_problems()? {
+                found |= self.disable_setting(&problem, conf)?;
+            }
+            if !found {
+                break;
+            }
+            any_disabled = true;
+            self.forget_failed_attempt();
+            self.write_configuration(conf)?;
+        }
+        Ok(any_disabled)
+    }
+
+    /// Runs `postgres` to check the configuration, without starting a server.
+    fn find_config_problems(&self) -> Result<Vec<ConfigProblem>, PgError> {
+        let data_dir = &self.config().data_dir;
+        let main = data_dir.join("postgresql.conf");
+        let mut command = self
+            .account()
+            .command(&self.binaries().program("postgres"), |_| {});
+        command.arg("-D").arg(data_dir);
+        command.args(["-c", &format!("config_file={}", main.display())]);
+        Ok(parse_problems(&config_check_output(command)?))
+    }
+
+    /// Disables the setting that `problem` refers to. Returns false if it cannot be located, or is managed by the
+    /// agent.
+    fn disable_setting(&self, problem: &ConfigProblem, conf: &ServerConf) -> Result<bool, PgError> {
+        let agent_file = self.config().data_dir.join(INCLUDE_FILE);
+        let location = problem.location.clone().or_else(|| {
+            let name = problem.setting.as_deref()?;
+            self.last_line_that_sets(name)
+        });
+        match (location, &problem.setting) {
+            (Some((file, line)), _) if file != agent_file => {
+                self.comment_out(&file, line, &problem.message)?;
+                Ok(true)
+            }
+            (_, Some(setting)) => {
+                let parameters = self.operator_settings(conf).parameters;
+                let mut parameters = parameters.iter();
+                let Some((name, value)) = parameters.find(|(name, _)| name.eq_ignore_ascii_case(setting))
+                else {
+                    tracing::error!(
+                        why = problem.message,
+                        "PostgreSQL rejected a setting managed by the agent"
+                    );
+                    return Ok(false);
+                };
+                let postgres = self.binaries().program("postgres");
+                let postgres = self.account().command(&postgres, |_| {});
+                let why = with_suggestion(postgres, setting, &problem.message);
+                let why = redact::setting_error(name, value, &why);
+                tracing::error!(
+                    setting = name,
+                    why,
+                    "PostgreSQL rejected a setting in postgres.parameters"
+                );
+                let rejection = (value.clone(), why);
+                let before = self.rejected().lock().parameters.insert(name.clone(), rejection);
+                Ok(before.is_none_or(|(before, _)| before != *value))
+            }
+            (_, None) => {
+                tracing::error!(why = problem.message, "PostgreSQL rejected its configuration");
+                Ok(false)
+            }
+        }
+    }
+
+    /// Returns the file and line from which a setting gets its value.
+    fn last_line_that_sets(&self, setting: &str) -> Option<(PathBuf, usize)> {
+        let data_dir = &self.config().data_dir;
+        // `postgresql.auto.conf` is read after all other files.
+        let files = ["postgresql.conf", "postgresql.auto.conf"];
+        let mut lines = files
+            .into_iter()
+            .flat_map(|name| setting_lines(&data_dir.join(name)));
+        let last = lines.rfind(|line| line.name.eq_ignore_ascii_case(setting))?;
+        Some((last.file, last.number))
+    }
+
+    /// Comments out a rejected line and adds the reason, so that the operator can still see it.
+    fn comment_out(&self, file: &Path, number: usize, why: &str) -> Result<(), PgError> {
+        let content = os_account::read(file).map_err(PgError::file("read", file))?;
+        let mut lines: Vec<Vec<u8>> = content.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
+        let Some(line) = number.checked_sub(1).and_then(|at| lines.get_mut(at)) else {
+            return Ok(());
+        };
+        if line.starts_with(b"#") {
+            return Ok(());
+        }
+        let (redacted_line, why) = redact::rejected_line(String::from_utf8_lossy(line).trim(), why);
+        let why = why.replace(['\n', '\r'], " ");
+        let mut comment = format!("{DISABLED_PREFIX} ({why}): ").into_bytes();
+        comment.append(line);
+        *line = comment;
+        let metadata = std::fs::metadata(file).map_err(PgError::file("read", file))?;
+        durable_file::replace(file, lines.join(&b'\n'), metadata.mode() & 0o777)?;
+        let message = format!("\"{redacted_line}\", line {number} of {}: {why}", file.display());
+        tracing::error!(
+            line = redacted_line,
+            file = %file.display(),
+            why,
+            "commented out a configuration line that PostgreSQL rejected"
+        );
+        self.rejected().lock().lines.push(message);
+        Ok(())
+    }
+
+    /// Disables the `pg_hba.conf` entry on line `number`. If `included` is set, the line is in that file.
+    pub(crate) fn disable_hba_entry(
+        &self,
+        included: Option<&Path>,
+        number: usize,
+        why: &str,
+    ) -> Result<(), PgError> {
+        let file = self.config().data_dir.join("pg_hba.conf");
+        if let Some(included) = included.filter(|included| *included != file) {
+            return self.comment_out(included, number, why);
+        }
+        let content = os_account::read(&file).map_err(PgError::file("read", &file))?;
+        let line = number
+            .checked_sub(1)
+            .and_then(|at| content.split(|byte| *byte == b'\n').nth(at))
+            .map(|line| String::from_utf8_lossy(line).into_owned());
+        match line.filter(|line| self.last_operator_settings().hba.contains(line)) {
+            Some(line) if number <= hba::block_line_count(&content) => {
+                let (redacted_line, why) = redact::rejected_line(&line, why);
+                tracing::error!(line = redacted_line, why, "PostgreSQL rejected an entry in postgres.hba");
+                self.rejected().lock().hba_entries.insert(line, why);
+                Ok(())
+            }
+            _ => self.comment_out(&file, number, why),
+        }
+    }
+
+    /// After a failed start, disables the `pg_hba.conf` entries that the server log reports as invalid.
+    pub(crate) fn disable_hba_entries_of_failed_start(&self) -> Result<(), PgError> {
+        if self.process().last_unexpected_exit().is_none() {
+            return Ok(());
+        }
+        let file = self.config().data_dir.join("pg_hba.conf");
+        for (number, why) in rejected_hba_lines(&self.log_of_last_start(), &file.display().to_string()) {
+            self.disable_hba_entry(None, number, &why)?;
+            self.forget_failed_attempt();
+        }
+        Ok(())
+    }
+}
+
+/// Appends the most similar valid parameter name to the error `why`. `postgres` is a command for the server binary.
+pub(crate) fn with_suggestion(mut postgres: Command, setting: &str, why: &str) -> String {
+    postgres.arg("--describe-config").stdin(Stdio::null());
+    let output = postgres.output().map(|output| output.stdout).unwrap_or_default();
+    let known = String::from_utf8_lossy(&output);
+    let names = known.lines().filter_map(|line| line.split('\t').next());
+    match closest_match(setting, names).filter(|near| !near.eq_ignore_ascii_case(setting)) {
+        Some(near) => format!("{why}; did you mean {near}?"),
+        None => why.to_owned(),
+    }
+}
+
+/// Runs `postgres` so that it only reads its configuration, and returns its standard error.
+pub(crate) fn config_check_output(mut command: Command) -> Result<String, PgError> {
+    command
+        .args([
+            "-c",
+            "lc_messages=C",
+            "-c",
+            "log_line_prefix=",
+            "-c",
+            "log_destination=stderr",
+        ])
+        .args(["-c", "log_min_messages=log", "-c", "log_error_verbosity=default"])
+        .args(["-C", "config_file"])
+        .env("LC_ALL", "C")
+        .stdin(Stdio::null());
+    let output = command.output().map_err(|source| PgError::Process {
+        action: "run postgres to check the configuration".to_owned(),
+        source,
+    })?;
+    Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+/// Finds the lines of `file` that prevented a start, each with its error message, in a log of any language. Returns
+/// nothing unless the log also reports that the file could not be loaded.
+fn rejected_hba_lines(log: &str, file: &str) -> Vec<(usize, String)> {
+    let message = |line: &str| line.split_once(":  ").map(|(_, text)| text.to_owned());
+    let number_in = |text: &str| {
+        let rest = text.replace(file, " ");
+        rest.split(|c: char| !c.is_ascii_digit())
+            .find_map(|digits| digits.parse().ok())
+    };
+    // The server warns about these entries if they cannot match, as without `ssl`, but still accepts them.
+    let is_warning = |line: &&str| line.contains("hostssl") || line.contains("hostgssenc");
+    let lines: Vec<&str> = log.lines().collect();
+    let (mut found, mut failed) = (Vec::new(), false);
+    for (at, line) in lines.iter().enumerate() {
+        // Some versions omit the directory in the final message.
+        let Some(text) = message(line).filter(|text| text.contains("pg_hba.conf")) else {
+            continue;
+        };
+        match number_in(&text) {
+            Some(_) if lines[at.saturating_sub(2)..at].iter().any(is_warning) => {}
+            Some(number) => {
+                let why = at.checked_sub(1).and_then(|before| message(lines[before]));
+                found.push((number, why.unwrap_or_default()));
+            }
+            None => failed = true,
+        }
+    }
+    if failed { found } else { Vec::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_rejected_entries_in_any_language() {
+        let english = "2026-12-19 18:44:04.685 GMT [19387] LOG:  invalid connection type \"hots\"\n\
+            2026-12-19 18:44:04.685 GMT [19387] CONTEXT:  line 3 of configuration file \"/d1/pg_hba.conf\"\n\
+            2026-12-19 18:44:04.685 GMT [19387] FATAL:  could not load /d1/pg_hba.conf\n";
+        let german = "LOG:  ungültiger Verbindungstyp »hots«\n\
+            ZUSAMMENHANG:  Zeile 3 in Konfigurationsdatei »/d1/pg_hba.conf«\n\
+            FATAL:  konnte /d1/pg_hba.conf nicht laden\n";
+        for (log, why) in [
+            (english, "invalid connection type \"hots\""),
+            (german, "ungültiger Verbindungstyp »hots«"),
+        ] {
+            assert_eq!(rejected_hba_lines(log, "/d1/pg_hba.conf"), [(3, why.to_owned())]);
+        }
+        let warned = "LOG:  hostssl record cannot match because SSL is disabled\n\
+            HINT:  Set ssl = on in postgresql.conf.\n\
+            CONTEXT:  line 2 of configuration file \"/d1/pg_hba.conf\"\n";
+        assert!(rejected_hba_lines(warned, "/d1/pg_hba.conf").is_empty());
+        let both = format!("{warned}{english}").replace("load /d1/", "load ");
+        assert_eq!(rejected_hba_lines(&both, "/d1/pg_hba.conf").len(), 1);
+        assert!(rejected_hba_lines("LOG:  line 3 of \"/d1/pg_ident.conf\"", "/d1/pg_hba.conf").is_empty());
+    }
+}

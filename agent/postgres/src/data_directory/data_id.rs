@@ -1,0 +1,196 @@
+//! The file `pgctl.data`, which holds a data directory's ID and whether it has diverged.
+//!
+//! The file records its own inode and birth time, so a copy cannot pass for the original. A copied, restored or rewound
+//! directory has its source's file or none, and gets a new ID when its first server runs. A directory that is renamed,
+//! or moved with its disk, keeps its ID.
+
+use crate::PgError;
+use crate::data_directory::durable_file::sync_parent;
+use agent_core::ids::DataId;
+use agent_core::pg::TimelineId;
+use agent_ports::checksummed::{self, Checksummed};
+use serde::{Deserialize, Serialize};
+use std::fs::{File, Metadata, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+const ID_FILE: &str = "pgctl.data";
+/// PostgreSQL renames this file as soon as recovery has begun.
+const BACKUP_LABEL: &str = "backup_label";
+
+/// The identity of a data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DataIdentity {
+    /// `None` if the directory has no ID of its own yet.
+    pub id: Option<DataId>,
+    /// Why the data has diverged, and must not count as evidence of any commit.
+    pub diverged: Option<String>,
+}
+
+/// The contents of the file. `strayed` is the reason for a divergence.
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredIdentity {
+    id: DataId,
+    file: FileId,
+    strayed: Option<String>,
+}
+
+/// Identifies a file. A copy on another machine may get the same inode, but not the same birth time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct FileId {
+    inode: u64,
+    /// The birth time in nanoseconds. `None` if the file system does not record it.
+    born: Option<u64>,
+}
+
+impl FileId {
+    fn of(metadata: &Metadata) -> FileId {
+        let born = metadata.created().ok();
+        FileId {
+            inode: metadata.ino(),
+            born: born
+                .and_then(|born| born.duration_since(UNIX_EPOCH).ok())
+                .and_then(|since| u64::try_from(since.as_nanos()).ok()),
+        }
+    }
+}
+
+/// Reads the identity. A damaged file counts as missing: the directory gets a new ID, and is no longer evidence of
+/// commits acknowledged under the old one.
+pub(crate) fn read(data_dir: &Path) -> DataIdentity {
+    let path = data_dir.join(ID_FILE);
+    let read = || {
+        let bytes = os_account::managed::read(&path).ok()?;
+        let Checksummed::Valid(text) = checksummed::decode(&bytes) else {
+            return None;
+        };
+        let stored: StoredIdentity = serde_json::from_str(text).ok()?;
+        let is_original = stored.file == FileId::of(&std::fs::metadata(&path).ok()?);
+        Some(DataIdentity {
+            id: is_original.then_some(stored.id),
+            diverged: stored.strayed,
+        })
+    };
+    read().unwrap_or_default()
+}
+
+/// Gives the directory a new ID, unless it has one of its own.
+pub(crate) fn ensure(data_dir: &Path) -> Result<DataIdentity, PgError> {
+    let found = read(data_dir);
+    if found.id.is_some() {
+        return Ok(found);
+    }
+    write(data_dir, DataId(rand::random()), found.diverged)
+}
+
+/// Marks the directory as diverged until it is rewound or replaced.
+pub(crate) fn mark_diverged(data_dir: &Path, why: &str) -> Result<(), PgError> {
+    let id = read(data_dir).id.unwrap_or_else(|| DataId(rand::random()));
+    write(data_dir, id, Some(why.to_owned())).map(drop)
+}
+
+fn write(data_dir: &Path, id: DataId, diverged: Option<String>) -> Result<DataIdentity, PgError> {
+    let path = data_dir.join(ID_FILE);
+    let temp_path = data_dir.join(format!("{ID_FILE}.new"));
+    // An interrupted write by an earlier release can leave a file that root owns.
+    crate::data_directory::durable_file::remove(&temp_path)?;
+    let create = || {
+        let mut options = OpenOptions::new();
+        options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&temp_path)
+    };
+    let mut file: File = os_account::scope(create).map_err(PgError::file("create", &temp_path))?;
+    let mut fill = || {
+        let stored = StoredIdentity {
+            id,
+            file: FileId::of(&file.metadata()?),
+            strayed: diverged.clone(),
+        };
+        file.write_all(checksummed::encode(&serde_json::to_string(&stored)?).as_bytes())?;
+        file.sync_all()?;
+        os_account::rename(&temp_path, &path)
+    };
+    fill().map_err(PgError::file("write", &path))?;
+    sync_parent(&path)?;
+    Ok(DataIdentity {
+        id: Some(id),
+        diverged,
+    })
+}
+
+/// Returns whether the directory is a backup that no server has begun to recover.
+pub(crate) fn is_unrecovered(data_dir: &Path) -> bool {
+    data_dir.join(BACKUP_LABEL).exists()
+}
+
+/// Returns the highest timeline that has a history file here, whichever server created it.
+pub(crate) fn newest_timeline(data_dir: &Path) -> Option<TimelineId> {
+    let entries = std::fs::read_dir(crate::wal::wal_files::pg_wal_dir(data_dir))
+        .ok()?
+        .flatten();
+    entries
+        .filter_map(|entry| {
+            let name = entry.file_name();
+            let number = name.to_str()?.strip_suffix(".history")?;
+            u32::from_str_radix(number, 16).ok().map(TimelineId)
+        })
+        .max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rename_keeps_the_id_and_copy_gets_a_new_one() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (first, moved, copy) = (
+            dir.path().join("a"),
+            dir.path().join("b"),
+            dir.path().join("c"),
+        );
+        std::fs::create_dir(&first).expect("a folder");
+        assert_eq!(read(&first), DataIdentity::default());
+        let identity = ensure(&first).expect("written");
+        assert!(identity.id.is_some());
+        assert_eq!(ensure(&first).expect("read"), identity);
+        std::fs::rename(&first, &moved).expect("renamed");
+        assert_eq!(read(&moved), identity);
+
+        std::fs::create_dir(&copy).expect("a folder");
+        std::fs::copy(moved.join(ID_FILE), copy.join(ID_FILE)).expect("copied");
+        assert_eq!(read(&copy).id, None);
+        assert_ne!(ensure(&copy).expect("written").id, identity.id);
+    }
+
+    #[test]
+    fn divergence_persists_until_the_file_is_replaced() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let identity = ensure(dir.path()).expect("written");
+        mark_diverged(dir.path(), "pg_promote").expect("written");
+        let diverged = read(dir.path());
+        assert_eq!(
+            (diverged.id, diverged.diverged.as_deref()),
+            (identity.id, Some("pg_promote"))
+        );
+        // `pg_rewind` overwrites the file in place with its source's, like this.
+        let source = tempfile::tempdir().expect("a folder");
+        ensure(source.path()).expect("written");
+        std::fs::copy(source.path().join(ID_FILE), dir.path().join(ID_FILE)).expect("copied");
+        assert_eq!(read(dir.path()), DataIdentity::default());
+    }
+
+    #[test]
+    fn damaged_file_counts_as_missing() {
+        let dir = tempfile::tempdir().expect("a folder");
+        ensure(dir.path()).expect("written");
+        std::fs::write(dir.path().join(ID_FILE), "sealed\n{}\n00000000\n").expect("written");
+        assert_eq!(read(dir.path()), DataIdentity::default());
+    }
+}

@@ -1,0 +1,210 @@
+//! Sets a data directory aside by renaming it, and moves it back or deletes it on request.
+
+use crate::data_directory::tablespaces::{set_aside_version_dir, list_tablespaces};
+use crate::wal::wal_location::external_wal_dir;
+use crate::{Instance, PgError, data_directory::durable_file, data_directory::rewind};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The file in the state directory that names an old data directory until it is completely deleted.
+const DELETING_FILE: &str = "delete.unfinished";
+
+impl Instance {
+    /// Renames the data directory to `<data_dir>.diverged-<UTC time>`, and its tablespace directories likewise. Writes
+    /// `why` to a note in it, and returns the new path. Nothing is deleted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server or job is using the directory, if it does not exist, or if the rename fails.
+    pub fn set_data_aside(&self, why: &str) -> Result<PathBuf, PgError> {
+        let _claim = self.claim("set the data directory aside", "setting data aside")?;
+        let new_path = unused_path(
+            &self
+                .config()
+                .sibling_path(&format!(".diverged-{}", utc_stamp(agent_ports::wall_time::now()))),
+        );
+        self.save_node_files(self.data_dir())?;
+        self.move_aside(&new_path)?;
+        let note = new_path.join("pgctl-set-aside.txt");
+        let why = format!(
+            "{why}\nIts tablespace directories were renamed in the same way. Remove the suffixes before \
+             starting a server on it.\n"
+        );
+        if let Err(error) = durable_file::replace(&note, &why, 0o600) {
+            tracing::warn!(%error, "could not write the explanation file in the data directory that was set aside");
+        }
+        rewind::clear_rewind_marker(&self.config().state_dir)?;
+        self.data_dir_replaced();
+        Ok(new_path)
+    }
+
+    /// Marks a directory returned by [`Instance::set_data_aside`] for [`Instance::finish_deletion`].
+    ///
+    /// # Errors
+    /// If the marker cannot be written.
+    pub fn schedule_deletion(&self, aside: &Path) -> Result<(), PgError> {
+        durable_file::write_private(
+            &self.config().state_dir.join(DELETING_FILE),
+            &aside.display().to_string(),
+        )
+    }
+
+    /// Deletes the marked directory, if any, and its tablespaces. The next copy resumes an interrupted deletion.
+    ///
+    /// # Errors
+    /// If a file cannot be removed.
+    pub fn finish_deletion(&self) -> Result<(), PgError> {
+        let marker = self.config().state_dir.join(DELETING_FILE);
+        let aside = match std::fs::read_to_string(&marker) {
+            Ok(text) => PathBuf::from(text),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(PgError::file("read", &marker)(error)),
+        };
+        // A partially written marker must not select another directory.
+        if let Some(suffix) = self
+            .suffix_of(&aside)
+            .filter(|suffix| suffix.starts_with(".diverged-"))
+        {
+            for tablespace in list_tablespaces(&aside)? {
+                if let Some(directory) = set_aside_version_dir(&tablespace.location, self.major(), &suffix)? {
+                    remove_tree(&directory)?;
+                }
+            }
+            remove_tree(&aside)?;
+        }
+        durable_file::remove_private(&marker)
+    }
+}
+
+impl Instance {
+    /// Returns an unused path for the data directory that a restore sets aside.
+    #[must_use]
+    pub fn pre_restore_path(&self) -> PathBuf {
+        let stamp = utc_stamp(agent_ports::wall_time::now());
+        unused_path(&self.config().sibling_path(&format!(".before-restore-{stamp}")))
+    }
+
+    /// Moves the data directory to `aside`, so that a backup can be restored. If `aside` already exists, removes the
+    /// data that was restored since.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server or job is using the data directory, or on an I/O error.
+    pub fn clear_for_restore(&self, aside: &Path) -> Result<(), PgError> {
+        let _claim = self.claim("set the data directory aside", "setting data aside")?;
+        let data_dir = &self.config().data_dir;
+        self.finish_setting_aside()?;
+        if aside.exists() {
+            self.save_node_files(aside)?;
+            self.remove_restored_tablespaces(Some(aside))?;
+            remove_tree(data_dir)?;
+        } else if data_dir.exists() {
+            self.save_node_files(data_dir)?;
+            self.move_aside(aside)?;
+        }
+        durable_file::sync_parent(data_dir)?;
+        self.data_dir_replaced();
+        Ok(())
+    }
+
+    /// Returns whether the data directory exists and is not empty.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        self.condition() != crate::data_directory::data_dir::DataDirCondition::Absent
+    }
+
+    /// Removes a restored data directory on a node that had none before.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server or job is using it, or on an I/O error.
+    pub fn remove_restored(&self) -> Result<(), PgError> {
+        let _claim = self.claim("remove the restored data", "removing data")?;
+        self.remove_restored_tablespaces(None)?;
+        remove_tree(&self.config().data_dir)?;
+        self.data_dir_replaced();
+        Ok(())
+    }
+
+    /// Replaces the restored data directory with `aside`. Safe to repeat after an interruption.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server or job is using the data directory, or on an I/O error.
+    pub fn move_back(&self, aside: &Path) -> Result<(), PgError> {
+        let _claim = self.claim("move the old data directory back", "putting data back")?;
+        let data_dir = &self.config().data_dir;
+        // If `aside` no longer exists, it has already been moved back.
+        if aside.exists() {
+            self.finish_setting_aside()?;
+            self.remove_restored_tablespaces(Some(aside))?;
+            self.move_tablespaces_back(aside)?;
+            remove_tree(data_dir)?;
+            os_account::managed::rename(aside, data_dir).map_err(PgError::file("rename", aside))?;
+            durable_file::sync_parent(data_dir)?;
+        }
+        self.discard_saved_node_files()?;
+        self.data_dir_replaced();
+        Ok(())
+    }
+}
+
+/// Removes a directory tree, including a data directory's external `pg_wal`. A missing directory is not an error.
+pub(crate) fn remove_tree(path: &Path) -> Result<(), PgError> {
+    if let Some(wal) = external_wal_dir(path) {
+        remove_tree(&wal)?;
+    }
+    match os_account::managed::remove_dir_all(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(PgError::file("remove", path)(error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns `path`, or the first of `path-2`, `path-3` and so on that does not exist.
+pub(crate) fn unused_path(path: &Path) -> PathBuf {
+    let numbered = (2u32..).map(|number| {
+        let mut name = path.file_name().unwrap_or_default().to_owned();
+        name.push(format!("-{number}"));
+        path.with_file_name(name)
+    });
+    let mut names = std::iter::once(path.to_owned()).chain(numbered);
+    names
+        .find(|name| !name.exists())
+        .unwrap_or_else(|| path.to_owned())
+}
+
+/// Formats a time for a file name, such as `20261121T134501Z`.
+pub(crate) fn utc_stamp(time: SystemTime) -> String {
+    let seconds = time
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or(Duration::ZERO)
+        .as_secs();
+    agent_core::units::utc(seconds.cast_signed())
+        .strftime("%Y%m%dT%H%M%SZ")
+        .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stamps_are_civil_dates() {
+        let stamp = |seconds| utc_stamp(UNIX_EPOCH + Duration::from_secs(seconds));
+        assert_eq!(stamp(0), "19700101T000000Z");
+        assert_eq!(stamp(951_782_400), "20000229T000000Z");
+        assert_eq!(stamp(1_795_221_901), "20261121T004501Z");
+        assert_eq!(stamp(4_107_542_399), "21000228T235959Z");
+    }
+
+    #[test]
+    fn existing_name_gets_a_number() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let wanted = dir.path().join("data.diverged-x");
+        assert_eq!(unused_path(&wanted), wanted);
+        std::fs::create_dir(&wanted).expect("to take the name");
+        assert_eq!(unused_path(&wanted), dir.path().join("data.diverged-x-2"));
+    }
+}

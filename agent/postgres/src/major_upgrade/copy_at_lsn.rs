@@ -1,0 +1,118 @@
+//! Creates a copy of the running server that is recovered to an exact LSN, from which logical replication can continue.
+
+use crate::major_upgrade::pg_upgrade::Successor;
+use crate::processes::program::Program;
+use crate::replication::slots::UPGRADE_SLOT_PREFIX;
+use crate::sql::session::{Session, TEMPLATE_DATABASE};
+use crate::{Instance, PgError, data_directory::durable_file};
+use agent_core::pg::{Lsn, relevant_lines};
+use agent_core::redact;
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(500);
+/// How long the copy's server may take to create its `postmaster.pid`.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the name of the slot that retains the WAL that the copy still needs.
+fn copy_slot_name() -> String {
+    format!("{UPGRADE_SLOT_PREFIX}copy")
+}
+
+impl Instance {
+    /// Takes a base backup of the running server for `successor`.
+    pub async fn take_upgrade_copy(&self, successor: &Successor) -> Result<(), PgError> {
+        self.drop_copy_slot().await?;
+        let mut copy = self.with_local_connection(Program::new("pg_basebackup"));
+        for argument in self.map_tablespaces_of_copy()? {
+            copy = copy.arg(argument);
+        }
+        let copy = copy
+            .arg("--pgdata")
+            .arg(successor.copy_dir())
+            .arg("--wal-method=stream")
+            .arg("--checkpoint=fast")
+            .arg("--create-slot")
+            .arg(format!("--slot={}", copy_slot_name()));
+        self.run(copy, |_| false).await.map(drop)
+    }
+
+    /// Replays exactly the commits before `end` on the copy, promotes it, and shuts it down.
+    pub async fn recover_copy_to(&self, successor: &Successor, end: Lsn) -> Result<(), PgError> {
+        let copy = successor.copy_dir();
+        self.require_no_newer_tablespace(&copy)?;
+        let config = self.config();
+        let port = config.port;
+        let upstream = crate::write_conninfo(&[
+            ("host", &config.socket_dir.to_string_lossy()),
+            ("port", &port.to_string()),
+            ("user", &config.superuser),
+            ("application_name", "pgctl-upgrade"),
+        ]);
+        // The copy runs briefly on the primary's host, and only the agent may connect.
+        let settings = format!(
+            "listen_addresses = ''\nunix_socket_directories = {}\nunix_socket_permissions = 0700\nport = {port}\n\
+             shared_buffers = '128MB'\nhuge_pages = off\nlogging_collector = off\nssl = off\narchive_mode = off\n\
+             synchronous_standby_names = ''\nrestore_command = ''\nprimary_slot_name = '{}'\n\
+             primary_conninfo = {}\n\
+             recovery_target_lsn = '{end}'\nrecovery_target_inclusive = off\nrecovery_target_action = promote\n",
+            pg_quote::setting(&copy.to_string_lossy()),
+            copy_slot_name(),
+            pg_quote::setting(&upstream),
+        );
+        // Append instead of replacing, because recovery needs any limits that `ALTER SYSTEM` has raised.
+        let auto = copy.join("postgresql.auto.conf");
+        let mut text = os_account::read(&auto).map_err(PgError::file("read", &auto))?;
+        text.extend(format!("\n{settings}").bytes());
+        durable_file::replace(&auto, text, 0o600)?;
+        durable_file::replace(&copy.join("standby.signal"), "", 0o600)?;
+        let log = copy.join("copy.log");
+        let control = |action: &str| Program::new("pg_ctl").arg(action).arg("--pgdata").arg(&copy);
+        let start = control("start").arg("--no-wait").arg("--log").arg(&log);
+        self.run(start, |_| false).await?;
+        let begun = Instant::now();
+        let target = pg_client::Target::socket(&copy, port, &config.superuser).with("dbname", TEMPLATE_DATABASE);
+        let (action, sql) = ("check the recovery of the copy", "SELECT pg_is_in_recovery()");
+        loop {
+            if let Ok(session) = Session::open(&target, "the copy".to_owned(), START_TIMEOUT).await
+                && let Ok(Some(in_recovery)) = session.text(action, sql, START_TIMEOUT).await
+                && in_recovery == "f"
+            {
+                break;
+            }
+            if begun.elapsed() > START_TIMEOUT && !copy.join("postmaster.pid").exists() {
+                let text = os_account::read_log(&log, 0).unwrap_or_default();
+                let output = relevant_lines(&redact::server_log(&text), 4).join(" | ");
+                return Err(PgError::StartFailed { output, log });
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        // By default, pg_ctl fails after 60 s, even while the shutdown checkpoint is making progress.
+        let stop = control("stop")
+            .arg("--wait")
+            .arg("--mode=fast")
+            .arg("--timeout=604800");
+        self.run(stop, |_| false).await?;
+        self.drop_copy_slot().await
+    }
+
+    /// Drops the slot that retained WAL for the copy.
+    pub async fn drop_copy_slot(&self) -> Result<(), PgError> {
+        const ACTION: &str = "drop the replication slot used for the copy";
+        let session = self.session(&[], START_TIMEOUT).await?;
+        let sql = format!(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{}' AND NOT active",
+            copy_slot_name()
+        );
+        session.execute(ACTION, &sql, START_TIMEOUT).await
+    }
+
+    /// Adds the arguments that connect `program` to this server over its Unix socket.
+    fn with_local_connection(&self, program: Program) -> Program {
+        let config = self.config();
+        program
+            .arg(format!("--host={}", config.socket_dir.display()))
+            .arg(format!("--port={}", config.port))
+            .arg(format!("--username={}", config.superuser))
+            .arg("--no-password")
+    }
+}

@@ -1,0 +1,116 @@
+//! Copies the physical slots of external WAL receivers, such as `pg_receivewal`, Barman or a standby cluster, to the
+//! standbys. Those receivers then keep their position after a failover.
+
+use crate::replication::logical_slots::{is_copy, mark_as_copy};
+use crate::replication::slots::{SLOT_PREFIX, call_function};
+use crate::sql::session::Session;
+use crate::{Instance, PgError, SlotView};
+use agent_core::pg::Lsn;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
+
+/// The state of external slots that is kept between observations.
+#[derive(Debug, Default)]
+pub(crate) struct ExternalSlots {
+    /// Each slot's `restart_lsn`. `None` on a standby, and before the first observation.
+    on_primary: Mutex<Option<BTreeMap<String, Lsn>>>,
+    /// The slots whose copy failed, so that each failure is logged once.
+    failed_copies: Mutex<BTreeSet<String>>,
+}
+
+fn is_external(slot: &SlotView) -> bool {
+    !slot.name.starts_with(SLOT_PREFIX)
+}
+
+impl Instance {
+    /// Returns the external slots to report to this primary's standbys.
+    pub(crate) fn external_slots(&self) -> Option<BTreeMap<String, Lsn>> {
+        let on_primary = self.memory().external_slots.on_primary.lock();
+        on_primary.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Records the external slots. `present` lists this server's slots if it is the primary.
+    pub(crate) fn record_external_slots(&self, present: Option<&[SlotView]>) -> Result<(), PgError> {
+        // Mark them now: once this server is a standby, they are copies of the next primary's slots, and are dropped
+        // with those.
+        for slot in present.unwrap_or_default().iter().filter(|slot| is_external(slot)) {
+            self.ensure_marked_as_copy(&slot.name)?;
+        }
+        let restart_lsn = |slot: &SlotView| Some((slot.name.clone(), slot.restart_lsn?));
+        let found = present.map(|present| {
+            let external = present.iter().filter(|slot| is_external(slot) && !slot.lost);
+            external.filter_map(restart_lsn).collect()
+        });
+        let on_primary = self.memory().external_slots.on_primary.lock();
+        *on_primary.unwrap_or_else(PoisonError::into_inner) = found;
+        Ok(())
+    }
+
+    fn ensure_marked_as_copy(&self, slot: &str) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        match is_copy(data_dir, slot) {
+            true => Ok(()),
+            false => mark_as_copy(data_dir, slot),
+        }
+    }
+
+    /// On a standby, creates and advances a copy of each of `primary_slots`, never beyond the original, and drops copies of
+    /// slots that no longer exist. Active slots are left alone.
+    pub(crate) async fn copy_external_slots(
+        &self,
+        session: &Session,
+        present: &[SlotView],
+        primary_slots: &BTreeMap<String, Lsn>,
+        replayed: Lsn,
+    ) -> Result<(), PgError> {
+        let data_dir = &self.config().data_dir;
+        for (name, restart_lsn) in primary_slots {
+            let local = present.iter().find(|slot| slot.name == *name);
+            let Some(local) = local else {
+                self.create_external_slot_copy(session, name).await;
+                continue;
+            };
+            if local.active {
+                continue;
+            }
+            self.ensure_marked_as_copy(name)?;
+            let target = replayed.min(*restart_lsn);
+            if local.restart_lsn.is_some_and(|at| at < target) {
+                let to = target.to_string();
+                call_function(session, "pg_replication_slot_advance", &[name, &to], "").await?;
+            }
+            if local.holds_xmin {
+                self.clear_slot_xmin(name, replayed).await?;
+            }
+        }
+        let inactive = present.iter().filter(|slot| is_external(slot) && !slot.active);
+        for slot in inactive.filter(|slot| !primary_slots.contains_key(&slot.name) && is_copy(data_dir, &slot.name)) {
+            tracing::info!(
+                slot = slot.name,
+                "the replication slot no longer exists on the primary"
+            );
+            call_function(session, "pg_drop_replication_slot", &[&slot.name], "").await?;
+        }
+        Ok(())
+    }
+
+    async fn create_external_slot_copy(&self, session: &Session, name: &str) {
+        let created = call_function(session, "pg_create_physical_replication_slot", &[name], ", true").await;
+        let created = created.and_then(|()| self.ensure_marked_as_copy(name));
+        let mut failed_copies = self
+            .memory()
+            .external_slots
+            .failed_copies
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        match created {
+            Ok(()) => drop(failed_copies.remove(name)),
+            Err(error) if failed_copies.insert(name.to_owned()) => tracing::warn!(
+                slot = name, %error,
+                "could not copy the primary's replication slot to this standby; a failover would lose \
+                 the slot position"
+            ),
+            Err(_) => {}
+        }
+    }
+}

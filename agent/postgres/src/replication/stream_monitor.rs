@@ -1,0 +1,325 @@
+//! Monitors a standby that has an upstream. While it is not streaming, a background task diagnoses the cause.
+
+use crate::configuration::conf::INCLUDE_FILE;
+use crate::configuration::conf_text::parse_settings;
+use crate::data_directory::control_file::ControlData;
+use crate::processes::proc_table::Process;
+use crate::replication::upstream_probe::{Findings, DiagnosisRequest};
+use crate::sql::status_query::{StatusRow, parse_upstream};
+use crate::{Instance, wal::wal_files};
+use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis, ReplayProgress, UpstreamSlotState};
+use agent_core::pg::{Position, TimelineId};
+use agent_core::view::{Server, Upstream};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a server may take to connect or start before the cause is diagnosed.
+const DIAGNOSE_AFTER: Duration = Duration::from_secs(2);
+/// How long a WAL receiver must stream before it counts as streaming. One whose WAL was removed appears to stream
+/// briefly on each attempt.
+const STEADY_STREAMING: Duration = Duration::from_secs(3);
+const DIAGNOSE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the title of the startup process is read.
+const TITLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state that is kept between observations.
+#[derive(Default)]
+pub(crate) struct StreamMonitor {
+    state: Mutex<MonitorState>,
+}
+
+#[derive(Default)]
+struct MonitorState {
+    /// The server that this state refers to and, in the next field, its upstream.
+    postmaster: i32,
+    upstream_config: Option<UpstreamConfig>,
+    streaming_since: Option<Instant>,
+    not_streaming_since: Option<Instant>,
+    /// Since when the server has rejected connections, or had no known end of WAL.
+    starting_since: Option<Instant>,
+    titles_read_at: Option<Instant>,
+    receiver_is_streaming: bool,
+    replays: Option<(Position, Instant)>,
+    is_diagnosing: bool,
+    findings: Option<(Instant, Findings)>,
+}
+
+/// A standby's upstream and slot, according to its own settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct UpstreamConfig {
+    upstream: Upstream,
+    slot: Option<String>,
+}
+
+/// The parts of a status query that concern streaming.
+pub(crate) struct StandbyStatus {
+    upstream_config: Option<UpstreamConfig>,
+    streams: bool,
+    replay_waits: Option<String>,
+    too_low: Vec<String>,
+    server_version: u32,
+}
+
+impl StreamMonitor {
+    fn lock(&self) -> MutexGuard<'_, MonitorState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl MonitorState {
+    /// Resets the state if it refers to another server or upstream.
+    fn reset_unless_same(&mut self, postmaster: i32, upstream_config: &UpstreamConfig) {
+        if self.postmaster != postmaster || self.upstream_config.as_ref() != Some(upstream_config) {
+            *self = MonitorState {
+                postmaster,
+                upstream_config: Some(upstream_config.clone()),
+                is_diagnosing: self.is_diagnosing,
+                ..MonitorState::default()
+            };
+        }
+    }
+
+    /// Updates the state, and returns how long the standby has not been streaming steadily.
+    fn not_streaming_for(&mut self, streams: bool) -> Option<Duration> {
+        let now = Instant::now();
+        if streams {
+            let since = *self.streaming_since.get_or_insert(now);
+            if now.duration_since(since) >= STEADY_STREAMING {
+                (self.not_streaming_since, self.findings) = (None, None);
+            }
+        } else {
+            self.streaming_since = None;
+            self.not_streaming_since.get_or_insert(now);
+        }
+        self.not_streaming_since.map(|since| now.duration_since(since))
+    }
+
+    fn starting_for(&mut self, is_starting: bool) -> Option<Duration> {
+        self.starting_since = is_starting.then(|| self.starting_since.unwrap_or_else(Instant::now));
+        self.starting_since.map(|since| since.elapsed())
+    }
+}
+
+impl StandbyStatus {
+    pub(crate) fn from_row(row: &StatusRow, control: Option<&ControlData>) -> Option<StandbyStatus> {
+        let upstream = row.conninfo.as_deref().and_then(parse_upstream);
+        let slot = row.slot.clone().filter(|slot| !slot.is_empty());
+        let streams = |status: &str| status == "streaming";
+        let receiver = row
+            .receiver
+            .as_ref()
+            .and_then(|receiver| receiver.status.as_deref());
+        row.standby.then(|| StandbyStatus {
+            upstream_config: upstream.map(|upstream| UpstreamConfig { upstream, slot }),
+            streams: receiver.is_some_and(streams),
+            replay_waits: row.startup_waits.clone(),
+            too_low: limits_below_primary(row, control),
+            server_version: row.version,
+        })
+    }
+}
+
+/// Describes the parameters that are lower than on the primary. From PostgreSQL 14 on, a standby pauses replay when it
+/// encounters such a value; an older one exits.
+fn limits_below_primary(row: &StatusRow, control: Option<&ControlData>) -> Vec<String> {
+    let (Some(true), Some(limits), Some(control)) = (row.paused, &row.limits, control) else {
+        return Vec::new();
+    };
+    let primary_limits = control.limits;
+    let pairs = [
+        ("max_connections", limits.max_connections, primary_limits.max_connections),
+        (
+            "max_worker_processes",
+            limits.max_worker_processes,
+            primary_limits.max_worker_processes,
+        ),
+        ("max_wal_senders", limits.max_wal_senders, primary_limits.max_wal_senders),
+        (
+            "max_prepared_transactions",
+            limits.max_prepared_transactions,
+            primary_limits.max_prepared_transactions,
+        ),
+        (
+            "max_locks_per_transaction",
+            limits.max_locks_per_transaction,
+            primary_limits.max_locks_per_transaction,
+        ),
+    ];
+    let low = pairs.into_iter().filter(|(_, local, primary)| local < primary);
+    low.map(|(name, local, primary)| format!("{name} is {local} here and {primary} on the primary"))
+        .collect()
+}
+
+impl Instance {
+    /// Returns what is known about why this server is not streaming. `None` if it is streaming, or has no upstream.
+    pub(crate) async fn not_streaming(
+        &self,
+        server: &Server,
+        standby_status: Option<StandbyStatus>,
+    ) -> Option<StreamingDiagnosis> {
+        let postmaster = self.process().pid()?;
+        let from = match server {
+            Server::Standby(standby) => Some(standby.position),
+            Server::Starting => {
+                self.inspect_startup_process(postmaster).await;
+                None
+            }
+            _ => return None,
+        };
+        let mut state = self.memory().stream_monitor().lock();
+        let upstream_config = match &standby_status {
+            Some(standby_status) => standby_status.upstream_config.clone(),
+            None => state.upstream_config.clone().filter(|_| state.postmaster == postmaster),
+        }?;
+        state.reset_unless_same(postmaster, &upstream_config);
+        let streams = standby_status.as_ref().map_or(state.receiver_is_streaming, |standby_status| standby_status.streams);
+        let is_stalled = state.not_streaming_for(streams).is_some_and(|is_stalled| is_stalled >= DIAGNOSE_AFTER);
+        let is_starting = state
+            .starting_for(from.is_none())
+            .is_some_and(|is_starting| is_starting >= DIAGNOSE_AFTER);
+        let too_low = standby_status
+            .as_ref()
+            .map(|standby_status| standby_status.too_low.clone())
+            .unwrap_or_default();
+        if !is_stalled && !is_starting && too_low.is_empty() {
+            return None;
+        }
+        let replays = state.replays.filter(|_| from.is_none());
+        let due = state
+            .findings
+            .as_ref()
+            .is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_INTERVAL);
+        if is_stalled && due && !state.is_diagnosing {
+            state.is_diagnosing = true;
+            let request = DiagnosisRequest {
+                upstream: upstream_config.upstream.clone(),
+                slot: upstream_config.slot.clone(),
+                from: from.or(replays.map(|(segment, _)| segment)),
+                server_version: standby_status.as_ref().map(|standby_status| standby_status.server_version),
+            };
+            tokio::spawn(self.clone().run_diagnosis(postmaster, upstream_config, request));
+        }
+        let findings = state
+            .findings
+            .as_ref()
+            .map(|(_, found)| found.clone())
+            .unwrap_or_default();
+        Some(StreamingDiagnosis {
+            replay_waits: standby_status.and_then(|standby_status| standby_status.replay_waits),
+            too_low,
+            outdated: findings.outdated,
+            answer: findings.answer,
+            slot: findings.slot,
+            replays: replays.map(|(segment, since)| ReplayProgress {
+                segment,
+                unmoved_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
+            }),
+        })
+    }
+
+    async fn run_diagnosis(self, postmaster: i32, upstream_config: UpstreamConfig, request: DiagnosisRequest) {
+        let found = self.diagnose_streaming(request).await;
+        if let Some(cause) = cause(&found) {
+            tracing::info!(upstream = %upstream_config.upstream.host, found = cause, "the standby is not streaming");
+        }
+        let mut state = self.memory().stream_monitor().lock();
+        state.is_diagnosing = false;
+        if state.postmaster == postmaster && state.upstream_config.as_ref() == Some(&upstream_config) {
+            state.findings = Some((Instant::now(), found));
+        }
+    }
+
+    /// Inspects a server that rejects connections. Its replay position comes from the title of its startup process, and
+    /// its upstream from its configuration file.
+    async fn inspect_startup_process(&self, postmaster: i32) {
+        {
+            let mut state = self.memory().stream_monitor().lock();
+            if state.postmaster == postmaster && state.titles_read_at.is_some_and(|at| at.elapsed() < TITLE_INTERVAL) {
+                return;
+            }
+            state.titles_read_at = Some(Instant::now());
+        }
+        let instance = self.clone();
+        let inspection = self.with_disk_timeout(move || {
+            let processes = instance.target().processes().ok()?;
+            let titles: Vec<String> = processes.iter().map(Process::title).collect();
+            let receiver_is_streaming = titles.iter().any(|title| title.contains("walreceiver streaming"));
+            Some((instance.configured_upstream()?, receiver_is_streaming, instance.segment_in(&titles)))
+        });
+        let Some((upstream_config, receiver_is_streaming, segment)) = inspection.await.flatten() else {
+            return;
+        };
+        let mut state = self.memory().stream_monitor().lock();
+        state.reset_unless_same(postmaster, &upstream_config);
+        state.titles_read_at = Some(Instant::now());
+        state.receiver_is_streaming = receiver_is_streaming;
+        if let Some(segment) = segment
+            && state.replays.is_none_or(|(known, _)| known != segment)
+        {
+            state.replays = Some((segment, Instant::now()));
+        }
+    }
+
+    fn configured_upstream(&self) -> Option<UpstreamConfig> {
+        let text = os_account::read_to_string(self.config().data_dir.join(INCLUDE_FILE)).ok()?;
+        let settings = parse_settings(&text);
+        Some(UpstreamConfig {
+            upstream: parse_upstream(settings.get("primary_conninfo")?)?,
+            slot: settings
+                .get("primary_slot_name")
+                .filter(|slot| !slot.is_empty())
+                .cloned(),
+        })
+    }
+
+    fn segment_in(&self, titles: &[String]) -> Option<Position> {
+        let control = self.control_data().ok().flatten()?;
+        let title = titles.iter().find(|title| title.contains(" startup "))?;
+        replayed_segment(title, control.file.timeline, control.segment_size)
+    }
+}
+
+/// Returns the segment in the title of a startup process. `timeline` is that of the server's last checkpoint.
+fn replayed_segment(title: &str, timeline: TimelineId, segment_size: u64) -> Option<Position> {
+    let (named, lsn) = wal_files::parse_segment_name(title.split_whitespace().last()?, segment_size)?;
+    Some(Position {
+        // A server that lacks a segment also tries each older timeline, and the last attempt stays in the title.
+        timeline: named.max(timeline),
+        lsn,
+    })
+}
+
+/// Describes what prevents streaming, if anything was found.
+fn cause(found: &Findings) -> Option<String> {
+    Some(match found.answer.as_ref()? {
+        UpstreamAnswer::Unreachable { why } => format!("could not connect to the upstream: {why}"),
+        UpstreamAnswer::Refused { why, .. } => format!("the upstream rejected the connection: {why}"),
+        UpstreamAnswer::Foreign { system_id } => format!("the upstream has another system identifier: {system_id}"),
+        UpstreamAnswer::WalRemoved { file, .. } => format!("the upstream has removed WAL segment {file}"),
+        UpstreamAnswer::Unwilling { why, .. } => format!("the upstream could not start streaming: {why}"),
+        UpstreamAnswer::Left { at } => format!("the upstream's timeline history diverged at {at}"),
+        UpstreamAnswer::Streams | UpstreamAnswer::Other => match found.slot {
+            Some(UpstreamSlotState::Missing) => "the replication slot does not exist".to_owned(),
+            Some(UpstreamSlotState::Lost) => "the replication slot was invalidated".to_owned(),
+            _ if found.outdated.is_some() => "the server is running outdated binaries".to_owned(),
+            _ => return None,
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retrying_older_timelines_does_not_lower_the_timeline() {
+        let on = |title: &str, timeline| {
+            replayed_segment(title, TimelineId(timeline), 1 << 24).map(|at| (at.timeline.0, at.lsn.0))
+        };
+        let tried = "postgres: n2: startup waiting for 000000010000000000000002";
+        assert_eq!(on(tried, 2), Some((2, 2 << 24)));
+        let reads = "postgres: n2: startup recovering 000000030000000000000004";
+        assert_eq!(on(reads, 2), Some((3, 4 << 24)));
+        assert_eq!(on("postgres: n2: startup ", 2), None);
+    }
+}

@@ -1,0 +1,39 @@
+//! Supports adopting a server that pgctl did not start, without restarting it.
+
+use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
+use crate::server::lifecycle::STANDBY_SIGNAL;
+use crate::{Instance, PgError, ServerConf};
+use std::path::Path;
+
+/// Whether something other than pgctl set this data directory up as a standby: Patroni, or `pg_basebackup -R`.
+pub(crate) fn is_external_standby(data_dir: &Path) -> bool {
+    // The agent removes this setting before it starts a server.
+    let has_upstream = || {
+        let lines = setting_lines(&data_dir.join("postgresql.auto.conf"));
+        let last = lines.iter().rfind(|line| line.name == "primary_conninfo");
+        last.is_some_and(|line| !line.value.is_empty())
+    };
+    data_dir.join(STANDBY_SIGNAL).exists() && (!data_dir.join(INCLUDE_FILE).exists() || has_upstream())
+}
+
+impl Instance {
+    /// Adds the agent's `pg_hba.conf` entries to the running server, and changes nothing else yet. Does nothing if an
+    /// agent has configured the server before.
+    pub async fn allow_agent_access(&self) -> Result<(), PgError> {
+        if self.process().pid().is_none() || self.config().data_dir.join(INCLUDE_FILE).exists() {
+            return Ok(());
+        }
+        let instance = self.clone();
+        let task = tokio::task::spawn_blocking(move || {
+            let conf = ServerConf::standalone();
+            crate::configuration::hba_repair::restore_ownership(instance.data_dir());
+            instance.write_admission_files(&conf)?;
+            instance.write_hba_files(&conf)
+        });
+        task.await.map_err(|error| PgError::Process {
+            action: "write pg_hba.conf for the running server".to_owned(),
+            source: std::io::Error::other(error),
+        })??;
+        self.signal_reload()
+    }
+}

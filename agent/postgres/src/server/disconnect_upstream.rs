@@ -1,0 +1,145 @@
+//! Disconnects a standby from its upstream, which is the server's part of a pledge.
+
+use crate::processes::proc_table::Process;
+use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
+use crate::{Instance, PgError, ServerConf};
+use agent_core::pg::Position;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(1);
+/// When the agent signals the WAL receiver itself. The startup process would normally stop it, but may be blocked in
+/// replay.
+const SIGNAL_RECEIVER_AFTER: Duration = Duration::from_millis(100);
+/// How long the WAL receiver must have been absent.
+const RECEIVER_GONE_FOR: Duration = Duration::from_millis(5);
+/// How long the shell around an interrupted `restore_command` may take to exit.
+const RESTORE_SHELL_TIMEOUT: Duration = Duration::from_secs(3);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Instance {
+    /// Applies a configuration without an upstream, waits for the WAL receiver to exit, and returns the end of WAL.
+    /// From then on, this standby acknowledges no commit.
+    ///
+    /// A WAL receiver that was requested just before cannot start streaming later: the password file is emptied first,
+    /// and the agent's `pg_hba.conf` entry requires the replication role's password.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `conf` has an upstream, the server is not a standby, or the receiver does not exit within a few
+    /// seconds. The caller must then report no position.
+    pub async fn disconnect_upstream(&self, conf: &ServerConf) -> Result<Position, PgError> {
+        let action = "disconnect the standby from its upstream";
+        if conf.upstream.is_some() {
+            return Err(PgError::Setting {
+                name: "primary_conninfo".to_owned(),
+                why: "cannot disconnect a standby with a configuration that specifies an upstream".to_owned(),
+            });
+        }
+        if self.process().pid().is_none() {
+            return Err(PgError::NotRunning { action });
+        }
+        self.slot_copies().reset();
+        self.reconfigure(conf).await?;
+        self.stop_restore_command().await;
+        let begun = Instant::now();
+        let mut gone_since: Option<Instant> = None;
+        loop {
+            let status = self.query_status(PLEDGE_QUERY_TIMEOUT).await?;
+            if !status.standby {
+                return Err(PgError::Sql {
+                    action,
+                    why: "this server is not in recovery".to_owned(),
+                });
+            }
+            match &status.receiver {
+                None if gone_since.get_or_insert_with(Instant::now).elapsed() >= RECEIVER_GONE_FOR => break,
+                None => {}
+                Some(receiver) => {
+                    gone_since = None;
+                    if begun.elapsed() >= SIGNAL_RECEIVER_AFTER {
+                        self.terminate_receiver(receiver.pid);
+                    }
+                }
+            }
+            if begun.elapsed() >= DISCONNECT_TIMEOUT {
+                let why = "the WAL receiver is still running; check for a stalled disk".to_owned();
+                return Err(PgError::Deadline {
+                    action,
+                    after: DISCONNECT_TIMEOUT,
+                    why,
+                });
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        self.caught_up_position(DISCONNECT_TIMEOUT).await
+    }
+
+    /// Returns the shells in which the startup process is running the operator's `restore_command`.
+    fn restore_shells(&self) -> Vec<Process> {
+        let postmaster = self
+            .postmaster_process()
+            .filter(|_| self.config().wal_commands.is_none());
+        let children = postmaster.iter().flat_map(Process::children);
+        let startup = children.filter(|child| child.is_one_of(&["startup"]));
+        startup.flat_map(|startup| startup.children()).collect()
+    }
+
+    /// Kills the operator's `restore_command`, if it is running. Its shell survives and reports a missing file: see
+    /// [`Instance::standby_restore_command`].
+    pub fn interrupt_restore_command(&self) {
+        for process in self.restore_shells().iter().flat_map(descendants) {
+            process.signal(Signal::SIGKILL);
+        }
+    }
+
+    /// Stops the operator's `restore_command`, which would delay replay and promotion. If its shell must be killed too,
+    /// the server restarts.
+    async fn stop_restore_command(&self) {
+        let begun = Instant::now();
+        while let shells = self.restore_shells()
+            && !shells.is_empty()
+        {
+            if begun.elapsed() >= RESTORE_SHELL_TIMEOUT {
+                tracing::warn!("killed a hung restore_command; the server restarts");
+                shells.iter().for_each(|shell| shell.signal(Signal::SIGKILL));
+                return;
+            }
+            self.interrupt_restore_command();
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Returns the end of WAL, after waiting for the server to read all the WAL on its disk.
+    async fn caught_up_position(&self, deadline: Duration) -> Result<Position, PgError> {
+        let begun = Instant::now();
+        loop {
+            match self.standby_wal_end().await {
+                Err(PgError::Deadline { .. }) if begun.elapsed() < deadline => tokio::time::sleep(POLL).await,
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Sends SIGTERM to `pid`, if it is this server's WAL receiver.
+    fn terminate_receiver(&self, pid: i32) {
+        let receiver_process = self
+            .target()
+            .processes()
+            .unwrap_or_default()
+            .into_iter()
+            .find(|process| process.pid == pid);
+        if receiver_process.is_some_and(|process| process.title().contains("walreceiver")) {
+            // The process may already have exited.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        }
+    }
+}
+
+fn descendants(process: &Process) -> Vec<Process> {
+    let mut found = process.children();
+    let below: Vec<Process> = found.iter().flat_map(descendants).collect();
+    found.extend(below);
+    found
+}

@@ -1,0 +1,245 @@
+//! Crash tests for rewrapping data keys, repairing objects, and writing pins, owners and records of discarded WAL.
+
+use super::*;
+use crate::cipher::Secret;
+use crate::discarded_wal::{DiscardedWal, discarded_wal_records, record_discarded_wal};
+use crate::pins::{Pin, pin, pins, unpin};
+use crate::owner::{Owner, claim, owner, take_over};
+use crate::rekey::rekey_in;
+use crate::store::Store;
+use crate::verify::repair;
+use bytes::Bytes;
+use object_store::path::Path as Key;
+use object_store::{ObjectStoreExt, PutPayload};
+use std::sync::Mutex;
+
+const CONTENT: &[u8] = b"a database";
+
+async fn with_a_backup() -> Fixture {
+    let fixture = Fixture::new().await;
+    back_up(&fixture.open().await, "b1", 1_000, CONTENT)
+        .await
+        .expect("is made");
+    fixture
+}
+
+#[tokio::test]
+async fn data_keys_stay_readable_during_rekey() {
+    let base = with_a_backup().await;
+    let old = Secret::parse(&"0f".repeat(32)).expect("a key");
+    let file = base.key.path().join("new");
+    fs::write(&file, "1f".repeat(32)).expect("a key");
+    let new = RepositoryConfig {
+        key_file: Some(file),
+        ..base.configs[1].clone()
+    };
+    let rekeyed = |fixture: &Fixture| Fixture {
+        configs: vec![fixture.configs[0].clone(), new.clone()],
+        ..fixture.fork()
+    };
+    let operation = async |repositories: &[Repository]| {
+        rekey_in(&repositories[1].store, &new, &old, |_| {})
+            .await
+            .map(drop)
+    };
+    let check = async |case: &str, fixture: &Fixture| {
+        let mut opens = Vec::new();
+        for one in [fixture.fork(), rekeyed(fixture)] {
+            let far = one.open().await.remove(1);
+            opens.push(catalogue(&far, &incarnation()).await.is_ok());
+        }
+        assert_ne!(opens[0], opens[1], "{case}: exactly one key must work");
+        let rekeyed = rekeyed(fixture);
+        let store = Store::from_object_store(
+            "far",
+            Arc::clone(&rekeyed.stores[1]) as Arc<dyn object_store::ObjectStore>,
+        );
+        rekey_in(&store, &new, &old, |_| {}).await.expect("resumes");
+        let far = rekeyed.open().await.remove(1);
+        assert_eq!(assert_intact(case, &far, CONTENT).await, ["b1"], "{case}");
+    };
+    let crashes = base.crash_at_each_call(1, operation, check).await;
+    assert!(crashes > 8, "only {crashes} crash points");
+}
+
+#[tokio::test]
+async fn repair_never_deletes_without_replacing() {
+    let base = with_a_backup().await;
+    let damaged = [
+        incarnation().segment_key(&segment(5, 1).name.to_string()),
+        // The last segment: its loss would look like the end of the archive.
+        incarnation().segment_key(&segment(6, 1).name.to_string()),
+        // The loss of backup metadata would be undetectable.
+        incarnation().backup("b1"),
+        incarnation().part("b1", 0),
+    ];
+    for index in [0, 1] {
+        let base = base.fork();
+        for key in &damaged {
+            let key = Key::from(key.as_str());
+            let got = base.stores[index].get(&key).await.expect("is there");
+            let object: Bytes = got.bytes().await.expect("is read");
+            let mut object = object.to_vec();
+            let at = object.len() - 2;
+            object[at] ^= 1;
+            let put = base.stores[index].put(&key, PutPayload::from(object));
+            put.await.expect("is damaged");
+        }
+        let run_repair = async |repositories: &[Repository]| {
+            // The first pass repairs the metadata, which the second needs to check the parts.
+            for _ in 0..2 {
+                let verified = verify(&repositories[index], &incarnation(), None, None, |_, _| {}).await?;
+                let mut findings = verified.findings;
+                repair(&repositories[index], &incarnation(), repositories, &mut findings).await?;
+            }
+            Ok(())
+        };
+        let check = async |case: &str, fixture: &Fixture| {
+            let present = keys(&fixture.stores[index]).await;
+            for key in &damaged {
+                assert!(present.contains(key), "{case}: {key} is gone");
+            }
+            let repositories = fixture.open().await;
+            run_repair(&repositories).await.expect("resumes");
+            assert_eq!(
+                assert_intact(case, &repositories[index], CONTENT).await,
+                ["b1"],
+                "{case}"
+            );
+        };
+        let crashes = base.crash_at_each_call(1, propagate_crash(&run_repair), check).await;
+        assert!(crashes > 30, "only {crashes} crash points");
+    }
+}
+
+/// Wraps a repair so that it fails after a simulated crash, even if verification reported the failed reads as findings.
+fn propagate_crash<F>(run_repair: &F) -> impl AsyncFn(&[Repository]) -> Result<(), Error>
+where
+    F: AsyncFn(&[Repository]) -> Result<(), Error>,
+{
+    async move |repositories: &[Repository]| {
+        run_repair(repositories).await?;
+        // After a crash every object appears unreadable. One more store call turns that into an error.
+        repositories[0].list("").await.map(drop)
+    }
+}
+
+#[tokio::test]
+async fn acknowledged_pins_survive_and_leftovers_are_removable() {
+    let base = with_a_backup().await;
+    let new_pin = Pin {
+        backup: "b1".to_owned(),
+        until_ms: None,
+        hold: false,
+        reason: String::new(),
+        at_ms: 1,
+    };
+    let granted = Mutex::new(0);
+    let operation = async |repositories: &[Repository]| {
+        for repository in repositories {
+            pin(repository, &incarnation(), &new_pin).await?;
+            *granted.lock().expect("no panic") += 1;
+        }
+        Ok(())
+    };
+    let check = async |case: &str, fixture: &Fixture| {
+        let repositories = fixture.open().await;
+        let granted = std::mem::take(&mut *granted.lock().expect("no panic"));
+        for (index, repository) in repositories.iter().enumerate() {
+            let present = pins(repository, &incarnation()).await.expect("lists").len();
+            assert!(present >= usize::from(index < granted), "{case}");
+            pin(repository, &incarnation(), &new_pin).await.expect("may be tried again");
+            unpin(repository, &incarnation(), "b1", false).await.expect("lists");
+            assert_eq!(pins(repository, &incarnation()).await.expect("lists"), [], "{case}");
+        }
+    };
+    let crashes = base.crash_at_each_call(1, operation, check).await;
+    assert!(crashes > 12, "only {crashes} crash points");
+}
+
+#[tokio::test]
+async fn incarnation_has_one_owner_after_any_crash() {
+    let base = Fixture::new().await;
+    let owner_of = |cluster_id: &str| Owner {
+        cluster_id: cluster_id.to_owned(),
+        at_ms: 1,
+    };
+    let operation = async |repositories: &[Repository]| {
+        claim(&repositories[0], &incarnation(), &owner_of("a")).await?;
+        take_over(&repositories[0], &incarnation(), &owner_of("b")).await.map(drop)
+    };
+    let check = async |case: &str, fixture: &Fixture| {
+        let near = fixture.open().await.remove(0);
+        let found = owner(&near, &incarnation()).await.expect("is read");
+        let current = found.map_or("a".to_owned(), |(_, owner)| owner.cluster_id);
+        let other = if current == "a" { "b" } else { "a" };
+        claim(&near, &incarnation(), &owner_of(&current)).await.expect("it is theirs");
+        assert!(
+            claim(&near, &incarnation(), &owner_of(other)).await.is_err(),
+            "{case}: two owners"
+        );
+        assert!(
+            take_over(&near, &incarnation(), &owner_of(other))
+                .await
+                .expect("may be repeated"),
+            "{case}"
+        );
+        claim(&near, &incarnation(), &owner_of(other)).await.expect("it is theirs now");
+    };
+    let crashes = base.crash_at_each_call(1, operation, check).await;
+    assert!(crashes > 8, "only {crashes} crash points");
+}
+
+#[tokio::test]
+async fn discarded_wal_is_recorded_once_despite_retries() {
+    let base = Fixture::new().await;
+    let discarded = DiscardedWal {
+        node: "n1".to_owned(),
+        segments: vec![segment(7, 1).name.to_string()],
+        at_ms: 1,
+        why: "too much waited".to_owned(),
+    };
+    let operation = async |repositories: &[Repository]| {
+        for repository in repositories {
+            record_discarded_wal(repository, &incarnation(), &discarded).await?;
+        }
+        Ok(())
+    };
+    let check = async |case: &str, fixture: &Fixture| {
+        for repository in fixture.open().await {
+            record_discarded_wal(&repository, &incarnation(), &discarded)
+                .await
+                .expect("may be repeated");
+            let (recorded, damaged) = discarded_wal_records(&repository, &incarnation()).await.expect("lists");
+            assert_eq!(recorded, std::slice::from_ref(&discarded), "{case}");
+            assert!(damaged.is_empty(), "{case}: {damaged:?}");
+        }
+    };
+    let crashes = base.crash_at_each_call(1, operation, check).await;
+    assert!(crashes >= 6, "only {crashes} crash points");
+}
+
+#[tokio::test]
+async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
+    let fixture = Fixture::new().await;
+    let writer = fixture.open().await.remove(1);
+    let writer = writer.with_wal_data_key(&incarnation()).await.expect("has a key");
+    for listed in writer.list(&incarnation().keys()).await.expect("lists") {
+        writer.delete(&listed.key).await.expect("is deleted");
+    }
+    put(&writer, &segment(7, 1), "n1").await.expect("is put");
+    let reads = async || {
+        let reader = fixture.open().await.remove(1);
+        reader.get_wal(&incarnation(), segment(7, 1).name).await.is_ok()
+    };
+    assert!(!reads().await, "the segment must be unreadable without its key");
+    assert!(writer.ensure_data_key(&incarnation()).await.expect("is looked at"));
+    assert!(reads().await, "nothing is lost");
+    assert!(
+        !writer.ensure_data_key(&incarnation()).await.expect("is looked at"),
+        "it is there"
+    );
+    writer.delete(crate::layout::MARKER).await.expect("is deleted");
+    let emptied = writer.ensure_data_key(&incarnation()).await;
+    assert!(matches!(emptied, Err(Error::WrongRepository { .. })), "{emptied:?}");
+}

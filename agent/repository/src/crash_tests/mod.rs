@@ -1,0 +1,263 @@
+//! Crash tests. Each operation is aborted at every one of its store calls, both before and after the call takes effect,
+//! and is then run again. Acknowledged writes must survive, every listed backup must be intact, and no leftover may
+//! block later operations.
+//!
+//! `expiry::faults_tests` does the same for retention. `tests/kills` kills real processes, including in the middle of a
+//! call.
+
+mod backups;
+mod copies;
+mod dumps;
+mod metadata;
+mod restores;
+mod wal;
+
+use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup_metadata::{BackupMetadata, backups as catalogue};
+use crate::config::RepositoryConfig;
+use crate::error::Error;
+use crate::faulty_store::{FaultyStore, keys};
+use crate::layout::IncarnationKey;
+use crate::page_header::tests::{MIB, segment_file};
+use crate::repository::Repository;
+use crate::tar;
+use crate::restore::restore_into;
+use crate::verify::verify;
+use crate::wal::{WalSource, WalFileContent};
+use crate::wal_name::{Segment, WalName};
+use agent_core::pg::{Lsn, SystemId, TimelineId};
+use object_store::memory::InMemory;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tempfile::TempDir;
+
+const SYSTEM: SystemId = SystemId(77);
+/// The file that makes a restored server start in recovery.
+const RECOVERY_SIGNAL: &str = "recovery.signal";
+
+fn incarnation() -> IncarnationKey {
+    IncarnationKey::new("demo", SYSTEM)
+}
+
+/// Two repositories, the second one encrypted.
+struct Fixture {
+    stores: Vec<Arc<InMemory>>,
+    configs: Vec<RepositoryConfig>,
+    key: Arc<TempDir>,
+}
+
+impl Fixture {
+    async fn new() -> Fixture {
+        let key = tempfile::tempdir().expect("a folder");
+        let file = key.path().join("key");
+        fs::write(&file, "0f".repeat(32)).expect("a key");
+        let near = RepositoryConfig::directory("near", "/");
+        let far = RepositoryConfig {
+            key_file: Some(file),
+            ..RepositoryConfig::directory("far", "/")
+        };
+        let fixture = Fixture {
+            stores: vec![Arc::default(), Arc::default()],
+            configs: vec![near, far],
+            key: Arc::new(key),
+        };
+        for repository in fixture.open().await {
+            for number in 3..=6 {
+                put(&repository, &segment(number, 1), "n1").await.expect("is put");
+            }
+        }
+        fixture
+    }
+
+    fn fork(&self) -> Fixture {
+        Fixture {
+            stores: self.stores.iter().map(|store| Arc::new(store.fork())).collect(),
+            configs: self.configs.clone(),
+            key: Arc::clone(&self.key),
+        }
+    }
+
+    async fn open(&self) -> Vec<Repository> {
+        let mut opened = Vec::new();
+        for (config, store) in self.configs.iter().zip(&self.stores) {
+            let store = Arc::clone(store) as Arc<dyn object_store::ObjectStore>;
+            opened.push(Repository::from_store_with_config(config, store).await.expect("opens"));
+        }
+        opened
+    }
+
+    /// Runs `operation` repeatedly, crashing it at every `stride`th store call. `check` checks the resulting state. Returns
+    /// the number of crashes.
+    async fn crash_at_each_call(
+        &self,
+        stride: usize,
+        operation: impl AsyncFn(&[Repository]) -> Result<(), Error>,
+        check: impl AsyncFn(&str, &Fixture),
+    ) -> u64 {
+        let mut crashes = 0;
+        for takes_effect in [false, true] {
+            for calls in (1..).step_by(stride) {
+                let fixture = self.fork();
+                let calls_left = Arc::new(AtomicU64::new(calls));
+                let run = async {
+                    let mut faulty = Vec::new();
+                    for (config, store) in fixture.configs.iter().zip(&fixture.stores) {
+                        let store = FaultyStore::crashing_with_counter(store, &calls_left, takes_effect);
+                        faulty.push(Repository::from_store_with_config(config, store).await?);
+                    }
+                    operation(&faulty).await
+                };
+                let result = run.await;
+                let case = format!("killed at call {calls}, effect {takes_effect}");
+                let crashed = calls_left.load(Ordering::Relaxed) == 0;
+                assert_eq!(crashed, result.is_err(), "{case}: {result:?}");
+                check(&case, &fixture).await;
+                if !crashed {
+                    break;
+                }
+                crashes += 1;
+            }
+        }
+        crashes
+    }
+
+    /// Returns the keys of each repository, without their random components.
+    async fn normalized_keys(&self) -> Vec<Vec<String>> {
+        let mut all_keys = Vec::new();
+        for store in &self.stores {
+            let mut found = keys(store).await;
+            for key in &mut found {
+                let random = ["/expired/", "/pins/"].iter().any(|dir| key.contains(dir));
+                if random {
+                    key.truncate(key.rfind('/').expect("a folder"));
+                }
+            }
+            // A data key is created first, and an unused one is harmless.
+            found.retain(|key| !key.contains("/keys/"));
+            found.dedup();
+            all_keys.push(found);
+        }
+        all_keys
+    }
+}
+
+fn segment(number: u64, fill: u8) -> WalFileContent {
+    let name = Segment::numbered(TimelineId(1), number, MIB);
+    file(WalName::Segment(name), segment_file(name, SYSTEM.0, fill))
+}
+
+fn file(name: WalName, content: Vec<u8>) -> WalFileContent {
+    WalFileContent::check(name, SYSTEM, content).expect("the content matches the name")
+}
+
+fn source(node: &str) -> WalSource {
+    WalSource {
+        incarnation: incarnation(),
+        node: node.to_owned(),
+        epoch: 1,
+        now: String::new(),
+        diverged: false,
+    }
+}
+
+async fn put(repository: &Repository, file: &WalFileContent, node: &str) -> Result<(), Error> {
+    let archiver = repository.with_wal_data_key(&incarnation()).await?;
+    archiver.put_wal(file, &source(node)).await.map(drop)
+}
+
+/// Returns a tar archive of a data directory whose recovery needs segments 4 and 5.
+fn archive(base: &[u8]) -> Vec<u8> {
+    let sum: String = crc32c::crc32c(base)
+        .to_le_bytes()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    let manifest = format!(
+        r#"{{"Files": [{{"Path": "base/1", "Size": {}, "Checksum-Algorithm": "CRC32C", "Checksum": "{sum}"}}],
+            "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}]}}"#,
+        base.len(),
+        Lsn(4 * MIB + 40),
+        Lsn(5 * MIB + 40)
+    );
+    let mut control = vec![3; 512];
+    control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
+    [
+        // A real server sends the control file last, but the order must not matter.
+        tar::tests::entry("global", b'5', b""),
+        tar::tests::entry("global/pg_control", b'0', &control),
+        tar::tests::entry("base", b'5', b""),
+        tar::tests::entry("base/1", b'0', base),
+        tar::tests::entry("backup_manifest", b'0', manifest.as_bytes()),
+        vec![0; 1024],
+    ]
+    .concat()
+}
+
+async fn back_up(
+    repositories: &[Repository],
+    id: &str,
+    ended_ms: i64,
+    base: &[u8],
+) -> Result<BackupMetadata, Error> {
+    let identity = BackupIdentity {
+        id: id.to_owned(),
+        incarnation: incarnation(),
+        system_id: SYSTEM,
+        node: "n1".to_owned(),
+        from_standby: true,
+        server_version: 150_000,
+        segment_bytes: MIB,
+        begun_ms: ended_ms - 1,
+        parent: None,
+    };
+    let mut writer = BackupWriter::begin(repositories, identity).await?;
+    writer.write(&archive(base)).await?;
+    writer.finish(ended_ms).await
+}
+
+/// Creates a temporary directory, on tmpfs if available so that fsync is fast.
+fn fast_temp_dir() -> TempDir {
+    let memory = Path::new("/dev/shm");
+    let created = match memory.is_dir() {
+        true => tempfile::tempdir_in(memory),
+        false => tempfile::tempdir(),
+    };
+    created.expect("a folder")
+}
+
+fn write_recovery_signal(into: &Path) -> Result<(), String> {
+    fs::write(into.join(RECOVERY_SIGNAL), "").map_err(|error| error.to_string())
+}
+
+/// Returns whether a server could start on the directory. If so, asserts that the restore is complete.
+fn is_startable(case: &str, into: &Path, base: &[u8]) -> bool {
+    if !into.join("global/pg_control").exists() {
+        return false;
+    }
+    assert!(into.join(RECOVERY_SIGNAL).exists(), "{case}: it starts without its WAL");
+    let found = fs::read(into.join("base/1")).unwrap_or_default();
+    assert!(found == base, "{case}: it starts with other content");
+    true
+}
+
+/// Asserts that all objects verify and that every listed backup restores and has its WAL. Returns the backup IDs.
+async fn assert_intact(case: &str, repository: &Repository, base: &[u8]) -> Vec<String> {
+    let verified = verify(repository, &incarnation(), None, None, |_, _| {}).await;
+    let verified = verified.expect("is read");
+    assert_eq!(verified.findings, [], "{case}: {}", repository.name());
+    let archived = crate::inventory(repository, &incarnation()).await.expect("lists");
+    let mut ids = Vec::new();
+    for entry in catalogue(repository, &incarnation()).await.expect("lists") {
+        assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
+        let dir = fast_temp_dir();
+        let into = dir.path().join("data");
+        fs::create_dir(&into).expect("a folder");
+        let restored = restore_into(repository, &entry, &into, &[], |_| {}, write_recovery_signal).await;
+        assert!(restored.is_ok(), "{case}: {}: {restored:?}", entry.id);
+        assert!(is_startable(case, &into, base), "{case}: {}", entry.id);
+        ids.push(entry.id);
+    }
+    ids
+}

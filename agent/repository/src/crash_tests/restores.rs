@@ -1,0 +1,68 @@
+//! Crash tests for restoring into an empty directory and for delta restores.
+
+use super::*;
+use crate::restore::restore_delta;
+use std::sync::Mutex;
+
+#[tokio::test]
+async fn crashed_restore_is_unstartable_and_can_be_repeated() {
+    // More than one part.
+    let content = vec![7; 17 << 20];
+    let base = Fixture::new().await;
+    let backup = back_up(&base.open().await, "b1", 1_000, &content)
+        .await
+        .expect("is made");
+    for index in [0, 1] {
+        for is_delta in [false, true] {
+            let dir: Mutex<TempDir> = Mutex::new(fast_temp_dir());
+            let into = || {
+                let dir = dir.lock().expect("no panic");
+                dir.path().join("data")
+            };
+            let operation = async |repositories: &[Repository]| {
+                *dir.lock().expect("no panic") = fast_temp_dir();
+                let into = into();
+                fs::create_dir_all(into.join("global")).expect("folders");
+                let source = &repositories[index];
+                if is_delta {
+                    let mut control = vec![9; 512];
+                    control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
+                    fs::write(into.join("global/pg_control"), control).expect("an older one");
+                    return restore_delta(source, &backup, &into, &[], |_| {}, write_recovery_signal)
+                        .await
+                        .map(drop);
+                }
+                fs::remove_dir(into.join("global")).expect("gone");
+                restore_into(source, &backup, &into, &[], |_| {}, write_recovery_signal)
+                    .await
+                    .map(drop)
+            };
+            let check = async |case: &str, fixture: &Fixture| {
+                let into = into();
+                let begun = into.exists() && fs::read_dir(&into).expect("lists").next().is_some();
+                if !begun {
+                    return;
+                }
+                let has_old_control_file = fs::read(into.join("global/pg_control"))
+                    .is_ok_and(|control| control.get(100) == Some(&9));
+                if !has_old_control_file && is_startable(case, &into, &content) {
+                    return;
+                }
+                let repositories = fixture.open().await;
+                let plain_restore = restore_into(&repositories[index], &backup, &into, &[], |_| {}, write_recovery_signal).await;
+                assert_eq!(
+                    plain_restore.is_err(),
+                    has_old_control_file,
+                    "{case}: only an interrupted restore continues: {plain_restore:?}"
+                );
+                if has_old_control_file {
+                    let again = restore_delta(&repositories[index], &backup, &into, &[], |_| {}, write_recovery_signal).await;
+                    assert!(again.is_ok(), "{case}: {again:?}");
+                }
+                assert!(is_startable(case, &into, &content), "{case}");
+            };
+            let crashes = base.crash_at_each_call(1, operation, check).await;
+            assert!(crashes >= 4, "only {crashes} crash points");
+        }
+    }
+}

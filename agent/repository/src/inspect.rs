@@ -1,0 +1,157 @@
+//! What lies in a repository, for whoever finds one.
+
+use crate::ballast::BALLAST;
+use crate::config::{StoreLocation, RepositoryConfig};
+use crate::encryption::{read_plain, recorded_key};
+use crate::error::Error;
+use crate::keys::{self, WrappedKey};
+use crate::layout::{IncarnationKey, MARKER};
+use crate::owner::Owner;
+use crate::repository::read_marker;
+use crate::store::{ListedObject, Store};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// The maximum number of unrecognized keys that are reported.
+const MAX_UNKNOWN_KEYS: usize = 50;
+
+/// The number and total size of some objects.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct ObjectTotals {
+    pub objects: u64,
+    pub stored_bytes: u64,
+}
+
+impl ObjectTotals {
+    fn add(&mut self, listed: &ListedObject) {
+        self.objects += 1;
+        self.stored_bytes += listed.bytes;
+    }
+}
+
+/// A summary of the objects of one incarnation.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct IncarnationSummary {
+    pub cluster: String,
+    pub incarnation: String,
+    /// Totals by directory: `wal`, `backups`, `history`, `keys` and so on.
+    pub heaps: BTreeMap<String, ObjectTotals>,
+    /// The number of data keys wrapped by each repository key, by key ID.
+    pub keys: BTreeMap<String, u64>,
+    /// The ID of the current encryption key, if it is recorded.
+    pub current_key: Option<String>,
+    /// The ID of the owning cluster.
+    pub owner: Option<String>,
+    /// The write time of the oldest object, in Unix milliseconds by the store's clock.
+    pub oldest_ms: Option<i64>,
+    pub newest_ms: Option<i64>,
+}
+
+/// A summary of the content of a repository.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct RepositorySummary {
+    /// The repository ID. `None` if the marker is missing, which makes the repository unusable; see
+    /// [`adopt`](crate::adopt).
+    pub id: Option<String>,
+    pub format: Option<u32>,
+    pub lines: Vec<IncarnationSummary>,
+    /// The ID of the configured repository key.
+    pub key: Option<String>,
+    /// The temporary files that interrupted writes left in a directory repository.
+    pub temporary: Vec<PathBuf>,
+    /// The first few keys that pgctl does not create.
+    pub strange: Vec<String>,
+}
+
+/// The directories of an incarnation.
+const INCARNATION_DIRS: [&str; 16] = [
+    "wal",
+    "history",
+    "labels",
+    "partial",
+    "diverged",
+    "quarantine",
+    "mended",
+    "backups",
+    "keys",
+    "owners",
+    "pins",
+    "drills",
+    "dumps",
+    "expiring",
+    "expired",
+    "given-up",
+];
+
+/// Lists and summarizes all objects. Needs neither the repository marker nor the key.
+pub async fn inspect(config: &RepositoryConfig) -> Result<RepositorySummary, Error> {
+    let store = Store::connect(config).await?;
+    let mut summary = RepositorySummary::default();
+    if let Ok(Some(marker)) = read_marker(&store).await {
+        summary.id = Some(marker.id);
+        summary.format = Some(marker.format);
+    }
+    summary.key = keys::load_repository_key(config).await.ok().flatten().map(|key| key.id());
+    let mut incarnations: BTreeMap<(String, String), IncarnationSummary> = BTreeMap::new();
+    for listed in store.list("").await? {
+        let components: Vec<&str> = listed.key.split('/').collect();
+        let (cluster, incarnation, dir) = match components.as_slice() {
+            [MARKER] | ["probe" | BALLAST, _] | [_, _, "encryption" | "successor"] => continue,
+            [cluster, incarnation, dir, _, ..] => (*cluster, *incarnation, *dir),
+            _ => ("", "", ""),
+        };
+        if !INCARNATION_DIRS.contains(&dir) {
+            if summary.strange.len() < MAX_UNKNOWN_KEYS {
+                summary.strange.push(listed.key);
+            }
+            continue;
+        }
+        let line = incarnations
+            .entry((cluster.to_owned(), incarnation.to_owned()))
+            .or_insert_with(|| IncarnationSummary {
+                cluster: cluster.to_owned(),
+                incarnation: incarnation.to_owned(),
+                ..IncarnationSummary::default()
+            });
+        line.heaps.entry(dir.to_owned()).or_default().add(&listed);
+        let at = listed.modified_ms;
+        line.oldest_ms = Some(line.oldest_ms.unwrap_or(at).min(at));
+        line.newest_ms = Some(line.newest_ms.unwrap_or(at).max(at));
+        // The listing is sorted, so the current owner comes last.
+        if dir == "owners" {
+            let owner = read_plain::<Owner>(&store, &listed.key).await?;
+            line.owner = Some(owner.map_or_else(|| "damaged".to_owned(), |it| it.cluster_id));
+        }
+        if dir == "keys" {
+            let by = read_plain::<WrappedKey>(&store, &listed.key)
+                .await?
+                .map_or_else(|| "damaged".to_owned(), |key| key.by);
+            *line.keys.entry(by).or_default() += 1;
+        }
+    }
+    summary.lines = incarnations.into_values().collect();
+    for line in &mut summary.lines {
+        line.current_key = recorded_key(&store, &IncarnationKey::from_parts(&line.cluster, &line.incarnation)).await?;
+    }
+    if let Ok(StoreLocation::Directory(path)) = config.location() {
+        find_temporary_files(path, &mut summary.temporary);
+        summary.temporary.sort();
+    }
+    Ok(summary)
+}
+
+/// Collects the files that the store writes under a temporary name such as `name#1`.
+fn find_temporary_files(dir: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if path.is_dir() {
+            find_temporary_files(&path, found);
+        } else if let Some((_, suffix)) = entry.file_name().to_string_lossy().rsplit_once('#')
+            && !suffix.is_empty()
+            && suffix.bytes().all(|byte| byte.is_ascii_digit())
+        {
+            found.push(path);
+        }
+    }
+}

@@ -1,0 +1,408 @@
+//! Selects the backups that a policy expires, and the WAL that no remaining backup needs.
+
+use super::calendar::CalendarPeriod;
+use super::policy::RetentionPolicy;
+use crate::backup_metadata::{BackupMetadata, chain, complete_backups};
+use crate::inventory::{Inventory, SegmentRange, ranges_from_numbers};
+use crate::pins::{Pin, DrillProof};
+use agent_core::pg::TimelineId;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How long a backup is kept while waiting for its missing WAL.
+const WAL_WAIT_MS: i64 = 2 * 86_400_000;
+
+/// The repository state that a retention decision is based on.
+#[derive(Debug, Clone, Copy)]
+pub struct RetentionInput<'a> {
+    /// The finished backups, oldest first.
+    pub backups: &'a [BackupMetadata],
+    /// The intact backups of the clusters that replaced this one by major upgrades. They count as newer backups.
+    pub successors: &'a [BackupMetadata],
+    pub inventory: &'a Inventory,
+    pub pins: &'a [Pin],
+    pub proofs: &'a [DrillProof],
+    /// The IDs of backups that are in progress.
+    pub running_backups: &'a [String],
+    /// The current Unix time in milliseconds.
+    pub now_ms: i64,
+}
+
+/// A reason to keep a backup.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum KeepReason {
+    /// The backup belongs to one of the `last` newest chains.
+    Last,
+    /// The backup ended within the `within` period.
+    Within,
+    /// The start of the `within` period is restored from this backup.
+    BeginsWindow,
+    Daily,
+    Weekly,
+    Monthly,
+    Yearly,
+    /// Pinned until this Unix time in milliseconds, or indefinitely.
+    Pinned(Option<i64>),
+    /// A legal hold.
+    Held,
+    /// No newer backup is complete and free of damaged pages.
+    Newest,
+    /// No newer backup has passed a restore drill.
+    NewestProven,
+    /// The backup lacks WAL that may still be archived.
+    WaitingForWal,
+    /// The cluster reports the backup as in progress.
+    UnderWay,
+    /// The named incremental backup depends on this one.
+    NeededBy(String),
+}
+
+/// A backup that the policy keeps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct KeptBackup {
+    pub backup: String,
+    pub reasons: Vec<KeepReason>,
+}
+
+/// A backup that the policy expires.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ExpiredBackup {
+    pub backup: String,
+    pub stored_bytes: u64,
+}
+
+/// A range of WAL that is no longer needed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ExpiredWal {
+    #[serde(flatten)]
+    pub span: SegmentRange,
+    pub stored_bytes: u64,
+}
+
+/// The backups and WAL to keep and to expire.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct RetentionDecision {
+    /// Oldest first.
+    pub kept: Vec<KeptBackup>,
+    /// Oldest first, so each incremental backup follows its parent.
+    pub expired: Vec<ExpiredBackup>,
+    pub wal: Vec<ExpiredWal>,
+    /// The WAL that the kept backups need.
+    #[serde(skip)]
+    pub(crate) needed: Vec<SegmentRange>,
+}
+
+/// Applies `policy` to the state of an incarnation.
+#[must_use]
+pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> RetentionDecision {
+    let restorable = complete_backups(input.backups, input.inventory);
+    let mut selector = Selector {
+        input,
+        reasons: BTreeMap::new(),
+        current: input.inventory.current_timeline(),
+        restorable,
+    };
+    if input.successors.is_empty() {
+        selector.keep_newest();
+    }
+    selector.keep_last(policy);
+    selector.keep_within(policy);
+    for (period_kind, count, reason) in [
+        (CalendarPeriod::Day, policy.daily, KeepReason::Daily),
+        (CalendarPeriod::Week, policy.weekly, KeepReason::Weekly),
+        (CalendarPeriod::Month, policy.monthly, KeepReason::Monthly),
+        (CalendarPeriod::Year, policy.yearly, KeepReason::Yearly),
+    ] {
+        selector.keep_one_per_period(period_kind, count, &reason);
+    }
+    selector.keep_pinned();
+    selector.keep_awaiting_wal();
+    selector.keep_running();
+    selector.keep_chains();
+    let (wal, needed) = selector.unneeded_wal();
+    let mut decision = RetentionDecision {
+        wal,
+        needed,
+        ..RetentionDecision::default()
+    };
+    for entry in input.backups {
+        match selector.reasons.remove(&entry.id) {
+            Some(reasons) => decision.kept.push(KeptBackup {
+                backup: entry.id.clone(),
+                reasons: reasons.into_iter().collect(),
+            }),
+            None => decision.expired.push(ExpiredBackup {
+                backup: entry.id.clone(),
+                stored_bytes: entry.stored_bytes,
+            }),
+        }
+    }
+    decision
+}
+
+/// Collects the reasons to keep each backup.
+struct Selector<'a> {
+    input: &'a RetentionInput<'a>,
+    reasons: BTreeMap<String, BTreeSet<KeepReason>>,
+    /// The cluster's most recently used timeline.
+    current: Option<TimelineId>,
+    /// The backups that can be restored, oldest first.
+    restorable: Vec<&'a BackupMetadata>,
+}
+
+impl Selector<'_> {
+    fn keep(&mut self, id: &str, reason: KeepReason) {
+        self.reasons.entry(id.to_owned()).or_default().insert(reason);
+    }
+
+    fn is_in_current_history(&self, entry: &BackupMetadata) -> bool {
+        self.current
+            .is_some_and(|current| entry.can_reach(self.input.inventory, current))
+    }
+
+    /// Keeps these regardless of the policy: the newest backup overall, the newest in the current timeline history, the
+    /// newest there without damaged pages, and the newest that passed a drill.
+    fn keep_newest(&mut self) {
+        let newest = self.restorable.last().map(|entry| entry.id.clone());
+        let newest_current = self.newest(|entry| self.is_in_current_history(entry));
+        let proven = |entry: &BackupMetadata| self.input.proofs.iter().any(|proof| proof.backup == entry.id);
+        let proven_current = self.newest(|entry| proven(entry) && self.is_in_current_history(entry));
+        let newest_proven = proven_current.or_else(|| self.newest(proven));
+        let intact = self.newest(|entry| {
+            !entry.damaged_pages
+                && self.is_in_current_history(entry)
+                && crate::unreliable(self.input.backups, &entry.id).is_none()
+        });
+        for id in newest.into_iter().chain(newest_current).chain(intact) {
+            self.keep(&id, KeepReason::Newest);
+        }
+        if let Some(id) = newest_proven {
+            self.keep(&id, KeepReason::NewestProven);
+        }
+    }
+
+    fn newest(&self, predicate: impl Fn(&BackupMetadata) -> bool) -> Option<String> {
+        let newest = self.restorable.iter().rev().find(|entry| predicate(entry));
+        newest.map(|entry| entry.id.clone())
+    }
+
+    /// Applies `last`, counting each chain once. A backup on an abandoned timeline is kept until the current history
+    /// has that many newer ones.
+    fn keep_last(&mut self, policy: &RetentionPolicy) {
+        let Some(last) = policy.last else { return };
+        let fulls = self.restorable.iter().filter(|entry| entry.parent.is_none());
+        let current_fulls: Vec<&BackupMetadata> = fulls
+            .clone()
+            .copied()
+            .filter(|entry| self.is_in_current_history(entry))
+            .collect();
+        let newer_than =
+            |full: &BackupMetadata| current_fulls.iter().filter(|entry| entry.ended_ms > full.ended_ms).count();
+        let later = self
+            .input
+            .successors
+            .iter()
+            .filter(|entry| entry.parent.is_none())
+            .count();
+        let last = usize::try_from(last).unwrap_or(usize::MAX).saturating_sub(later);
+        let kept: Vec<String> = fulls
+            .filter(|full| newer_than(full) < last)
+            .map(|full| full.id.clone())
+            .collect();
+        for id in kept {
+            let incrementals = self.incrementals_of(&id);
+            for id in incrementals.into_iter().chain([id]) {
+                self.keep(&id, KeepReason::Last);
+            }
+        }
+    }
+
+    fn incrementals_of(&self, full: &str) -> Vec<String> {
+        let descendants = self.restorable.iter().filter(|entry| {
+            entry.id != full
+                && chain(self.input.backups, &entry.id)
+                    .and_then(|chain| chain.first().map(|root| root.id == full))
+                    .unwrap_or(false)
+        });
+        descendants.map(|entry| entry.id.clone()).collect()
+    }
+
+    fn keep_within(&mut self, policy: &RetentionPolicy) {
+        let Some(within) = policy.within else { return };
+        let begin = self.input.now_ms.saturating_sub(within.ms);
+        let inside = self.restorable.iter().filter(|entry| entry.ended_ms > begin);
+        let inside: Vec<String> = inside.map(|entry| entry.id.clone()).collect();
+        for id in inside {
+            self.keep(&id, KeepReason::Within);
+        }
+        if self.input.successors.iter().any(|entry| entry.ended_ms <= begin) {
+            return;
+        }
+        // The start of the period is restored from the last backup before it. Keep that backup for each timeline that
+        // was active in the period.
+        let inventory = self.input.inventory;
+        let written = |timeline: TimelineId| {
+            let times = inventory.written_ms.range((timeline, 0)..=(timeline, u64::MAX));
+            times.map(|(_, ms)| *ms).max()
+        };
+        for timeline in inventory.timelines() {
+            let active = Some(timeline) == self.current || written(timeline).is_some_and(|ms| ms >= begin);
+            let before = self.newest(|entry| entry.ended_ms <= begin && entry.can_reach(inventory, timeline));
+            if let (true, Some(id)) = (active, before) {
+                self.keep(&id, KeepReason::BeginsWindow);
+            }
+        }
+    }
+
+    /// Keeps one backup in each of the last `count` calendar periods that have any. Prefers the current timeline
+    /// history, then full backups, then the newest.
+    fn keep_one_per_period(&mut self, period_kind: CalendarPeriod, count: u32, reason: &KeepReason) {
+        let mut best: BTreeMap<i64, &BackupMetadata> = BTreeMap::new();
+        let better = |one: &BackupMetadata, other: &BackupMetadata| {
+            let rank = |entry: &BackupMetadata| {
+                let full = entry.parent.is_none();
+                (self.is_in_current_history(entry), full, entry.ended_ms)
+            };
+            (rank(one), &one.id) > (rank(other), &other.id)
+        };
+        for entry in self.restorable.iter().copied() {
+            let best_so_far = best.entry(period_kind.index_of(entry.ended_ms)).or_insert(entry);
+            if better(entry, best_so_far) {
+                *best_so_far = entry;
+            }
+        }
+        let later: BTreeSet<i64> = self
+            .input
+            .successors
+            .iter()
+            .map(|entry| period_kind.index_of(entry.ended_ms))
+            .collect();
+        best.retain(|period, _| !later.contains(period));
+        let count = usize::try_from(count)
+            .unwrap_or(usize::MAX)
+            .saturating_sub(later.len());
+        let newest = best.values().rev().take(count);
+        let newest: Vec<String> = newest.map(|entry| entry.id.clone()).collect();
+        for id in newest {
+            self.keep(&id, reason.clone());
+        }
+    }
+
+    fn keep_pinned(&mut self) {
+        for pin in self.input.pins {
+            if pin.hold {
+                self.keep(&pin.backup, KeepReason::Held);
+            } else if pin.until_ms.is_none_or(|until| until > self.input.now_ms) {
+                self.keep(&pin.backup, KeepReason::Pinned(pin.until_ms));
+            }
+        }
+    }
+
+    /// Keeps incomplete backups whose missing WAL may still be archived.
+    fn keep_awaiting_wal(&mut self) {
+        let since = self.input.now_ms.saturating_sub(WAL_WAIT_MS);
+        let newest = self.restorable.last().map(|entry| entry.ended_ms);
+        let waiting = self.input.backups.iter().filter(|entry| {
+            let may_arrive = entry.ended_ms > since || newest.is_none_or(|newest| newest < entry.ended_ms);
+            may_arrive && !entry.missing_wal(self.input.inventory).is_empty()
+        });
+        let waiting: Vec<String> = waiting.map(|entry| entry.id.clone()).collect();
+        for id in waiting {
+            self.keep(&id, KeepReason::WaitingForWal);
+        }
+    }
+
+    fn keep_running(&mut self) {
+        for id in self.input.running_backups {
+            if self.input.backups.iter().any(|entry| entry.id == *id) {
+                self.keep(id, KeepReason::UnderWay);
+            }
+        }
+    }
+
+    fn keep_chains(&mut self) {
+        let kept: Vec<String> = self.reasons.keys().cloned().collect();
+        for id in kept {
+            // If a chain is broken, keep the ancestors that remain.
+            let mut next_parent = self.parent_of(&id);
+            let mut steps = 0;
+            while let Some(parent) = next_parent.filter(|_| steps <= self.input.backups.len()) {
+                self.keep(&parent, KeepReason::NeededBy(id.clone()));
+                next_parent = self.parent_of(&parent);
+                steps += 1;
+            }
+        }
+        let known: BTreeSet<&str> = self.input.backups.iter().map(|entry| entry.id.as_str()).collect();
+        self.reasons.retain(|id, _| known.contains(id.as_str()));
+    }
+
+    fn parent_of(&self, id: &str) -> Option<String> {
+        let entry = self.input.backups.iter().find(|entry| entry.id == id)?;
+        entry.parent.clone()
+    }
+
+    /// Returns the expired WAL and the needed ranges. A segment expires if no kept backup needs it, and it was archived
+    /// before the oldest backup that starts a restore window began. Later segments may belong to a timeline whose
+    /// history file has not arrived yet.
+    fn unneeded_wal(&self) -> (Vec<ExpiredWal>, Vec<SegmentRange>) {
+        let inventory = self.input.inventory;
+        let kept = |entry: &&BackupMetadata| self.reasons.contains_key(&entry.id);
+        let opens_a_window = |entry: &&&BackupMetadata| {
+            self.reasons.get(&entry.id).is_some_and(|reasons| {
+                reasons.iter().any(|reason| {
+                    matches!(
+                        reason,
+                        KeepReason::Last | KeepReason::Within | KeepReason::BeginsWindow | KeepReason::Newest
+                    )
+                })
+            })
+        };
+        let mut needed = Vec::new();
+        for entry in self.input.backups.iter().filter(kept) {
+            needed.extend(entry.required_wal(inventory));
+        }
+        let mut horizon = None;
+        for entry in self.restorable.iter().filter(opens_a_window) {
+            horizon = Some(horizon.unwrap_or(entry.begun_ms).min(entry.begun_ms));
+            for timeline in inventory.timelines().into_iter().chain([entry.timeline]) {
+                if entry.can_reach(inventory, timeline) {
+                    let ranges = inventory.recovery_ranges(entry.start_timeline(inventory), entry.start, timeline);
+                    needed.extend(ranges.into_iter().flatten());
+                }
+            }
+        }
+        // Without a restorable backup, no WAL is known to be unneeded.
+        let superseded = (!self.input.successors.is_empty()).then_some(i64::MAX);
+        let Some(horizon) = horizon.or(superseded) else {
+            return (Vec::new(), needed);
+        };
+        let mut expired_wal = Vec::new();
+        for (timeline, numbers) in &inventory.segments {
+            let stored_before = |number: &u64| {
+                let written = inventory.written_ms.get(&(*timeline, *number));
+                written.is_some_and(|written| *written < horizon)
+            };
+            let needed_here: Vec<SegmentRange> = needed
+                .iter()
+                .filter(|span| span.timeline == *timeline)
+                .copied()
+                .collect();
+            let unneeded = numbers
+                .iter()
+                .copied()
+                .filter(|number| !needed_here.iter().any(|span| span.contains(*timeline, *number)))
+                .filter(stored_before);
+            for span in ranges_from_numbers(*timeline, unneeded) {
+                let sizes = inventory
+                    .sizes
+                    .range((*timeline, span.first)..=(*timeline, span.last));
+                expired_wal.push(ExpiredWal {
+                    span,
+                    stored_bytes: sizes.map(|(_, bytes)| bytes).sum(),
+                });
+            }
+        }
+        (expired_wal, needed)
+    }
+}

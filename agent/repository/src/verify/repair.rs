@@ -1,0 +1,193 @@
+//! Repairs damaged or missing objects with copies from another repository.
+
+use super::{Finding, DefectKind};
+use crate::backup_metadata::BackupMetadata;
+use crate::envelope::{self, Header, Kind};
+use crate::error::Error;
+use crate::inventory::inventory;
+use crate::layout::IncarnationKey;
+use crate::wal_repair::copy_to_quarantine;
+use crate::page_header::check_segment;
+use crate::repository::Repository;
+use crate::wal_name::Segment;
+use agent_core::pg::SystemId;
+use std::collections::BTreeMap;
+
+/// Repairs as many of `findings` as possible, and records the source repository in each. Damaged objects are saved in
+/// `quarantine/verify`. Returns the number repaired.
+///
+/// # Errors
+/// Fails if `repository` rejects a write.
+pub async fn repair(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    sources: &[Repository],
+    findings: &mut [Finding],
+) -> Result<u64, Error> {
+    let mut writers: BTreeMap<String, Repository> = BTreeMap::new();
+    let mut repaired = 0;
+    let is_repairable = |finding: &&mut Finding| {
+        matches!(
+            finding.wrong,
+            DefectKind::Damaged | DefectKind::Missing | DefectKind::Misnamed | DefectKind::Unreadable
+        )
+    };
+    for finding in findings.iter_mut().filter(is_repairable) {
+        let Some(kind) = shared_object_of(incarnation, &finding.key) else {
+            continue;
+        };
+        for source in sources.iter().filter(|source| source.id() != repository.id()) {
+            let Ok((header, content)) = source.read(&finding.key).await else {
+                continue;
+            };
+            if !is_valid_replacement(repository, incarnation, &finding.key, &header, &content).await {
+                continue;
+            }
+            let writer = writer_for(repository, incarnation, kind.data_key_name(), &mut writers).await?;
+            if finding.wrong == DefectKind::Missing {
+                // Do not overwrite: another writer may have created the object meanwhile.
+                let (key, name) = (finding.key.clone(), header.name.clone());
+                writer
+                    .create(key, header.kind, &name, header.about, content)
+                    .await?;
+            } else {
+                if let Some(object) = repository.store.get(&finding.key).await? {
+                    // The damaged object may be unencrypted, and its copy outlives the backup's data key.
+                    let encrypting = writer_for(repository, incarnation, "wal", &mut writers).await?;
+                    copy_to_quarantine(&encrypting, incarnation, "verify", &finding.key, object).await?;
+                }
+                writer
+                    .replace_object(&finding.key, header.kind, &header.name, header.about, content)
+                    .await?;
+            }
+            // Read the object back to verify it.
+            writer.read(&finding.key).await?;
+            finding.mended_from = Some(source.name().to_owned());
+            repaired += 1;
+            break;
+        }
+    }
+    Ok(repaired)
+}
+
+/// The repository with a data key of that name, which is created on first use.
+pub(super) async fn writer_for(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    name: &str,
+    writers: &mut BTreeMap<String, Repository>,
+) -> Result<Repository, Error> {
+    if let Some(writer) = writers.get(name) {
+        return Ok(writer.clone());
+    }
+    let writer = repository.with_new_data_key(incarnation, name).await?;
+    writers.insert(name.to_owned(), writer.clone());
+    Ok(writer)
+}
+
+/// Repairs one segment that a fetch found damaged or missing, and returns whether it was repaired. Ignores a segment
+/// that is past the end of the archive or was deleted by retention.
+///
+/// # Errors
+/// Fails if `repository` is unavailable or rejects a write.
+pub async fn repair_segment(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    sources: &[Repository],
+    segment: Segment,
+) -> Result<bool, Error> {
+    let key = incarnation.segment(segment);
+    let defect = match repository.read(&key).await {
+        Ok(_) => return Ok(false),
+        Err(error) if error.is_missing() => {
+            let archived = inventory(repository, incarnation).await?;
+            let number = segment.number(archived.segment_bytes);
+            let gaps = archived.unexpected_missing_ranges();
+            if !gaps.iter().any(|gap| gap.contains(segment.timeline, number)) {
+                return Ok(false);
+            }
+            DefectKind::Missing
+        }
+        Err(Error::Damaged { .. }) => DefectKind::Damaged,
+        Err(error) => return Err(error),
+    };
+    let mut findings = [Finding {
+        key,
+        wrong: defect,
+        why: String::new(),
+        mended_from: None,
+    }];
+    repair(repository, incarnation, sources, &mut findings)
+        .await
+        .map(|repaired| repaired > 0)
+}
+
+/// A kind of object that has the same content in every repository.
+enum SharedObject<'a> {
+    Wal,
+    Backup(&'a str),
+}
+
+impl SharedObject<'_> {
+    /// Returns the name prefix of the data key that encrypts this object.
+    fn data_key_name(&self) -> &str {
+        match self {
+            SharedObject::Wal => "wal",
+            SharedObject::Backup(id) => id,
+        }
+    }
+}
+
+/// Classifies an object. Returns `None` for those that are specific to a repository, such as keys, markers and
+/// quarantine.
+fn shared_object_of<'a>(incarnation: &IncarnationKey, key: &'a str) -> Option<SharedObject<'a>> {
+    let relative = key.strip_prefix(&format!("{incarnation}/"))?;
+    let mut components = relative.split('/');
+    match (components.next()?, components.next()?) {
+        ("wal" | "history", _) => Some(SharedObject::Wal),
+        ("backups", id) => Some(SharedObject::Backup(id)),
+        _ => None,
+    }
+}
+
+/// Returns whether another repository's object is the right content for `key`.
+async fn is_valid_replacement(repository: &Repository, incarnation: &IncarnationKey, key: &str, header: &Header, content: &[u8]) -> bool {
+    let name = super::file_name(key);
+    // If the damaged object's header is intact, it identifies the original content.
+    if let Ok(Some(object)) = repository.store.get(key).await
+        && let Ok((ours, _)) = envelope::header(&object)
+        && ours.name == header.name
+        && ours.hash != header.hash
+    {
+        return false;
+    }
+    match header.kind {
+        Kind::Segment => {
+            let segment = Segment::parse(name).filter(|_| header.name == name);
+            let system_id = incarnation.incarnation().parse::<u64>().ok();
+            match (segment, system_id) {
+                (Some(segment), Some(system_id)) => {
+                    check_segment(segment, SystemId(system_id), content).is_ok()
+                }
+                _ => false,
+            }
+        }
+        Kind::History => header.name == name,
+        Kind::Part => {
+            // Backup IDs are unique, and this repository's metadata has the hash that the part must have.
+            let Some(SharedObject::Backup(id)) = shared_object_of(incarnation, key) else {
+                return false;
+            };
+            let entry = repository.read_json::<BackupMetadata>(&incarnation.backup(id)).await;
+            let number = name.parse::<usize>().ok();
+            entry.is_ok_and(|entry| {
+                number
+                    .and_then(|number| entry.parts.get(number))
+                    .is_some_and(|part| part.hash == header.hash)
+            })
+        }
+        Kind::Backup | Kind::Manifest => true,
+        // The other kinds are specific to each repository.
+        _ => false,
+    }
+}

@@ -1,0 +1,304 @@
+//! Runs backups, dumps and retention on a full disk, and on a store that throttles, loses writes, sends wrong replies,
+//! truncates and corrupts. Every acknowledged backup must restore, and failed ones must not block later ones.
+
+use crate::workload::now_ms;
+use crate::test_data::{MIB, SYSTEM, archive, base, incarnation, segment, source, is_startable};
+use crate::fast_temp_dir;
+use repository::{
+    RetentionPeriod, BackupIdentity, BackupWriter, BackupMetadata, Dump, DumpWriter, Error, RetentionPolicy, Repository, RepositoryConfig,
+    backups, dumps, expire, inventory, read_dump, restore_into, verify,
+};
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const DAY: i64 = 86_400_000;
+
+async fn back_up(repositories: &[Repository], id: &str, first: u64) -> Result<BackupMetadata, Error> {
+    let identity = BackupIdentity {
+        id: id.to_owned(),
+        incarnation: incarnation(),
+        system_id: SYSTEM,
+        node: "n1".to_owned(),
+        from_standby: true,
+        server_version: 150_000,
+        segment_bytes: MIB,
+        begun_ms: now_ms(),
+        parent: None,
+    };
+    let mut writer = BackupWriter::begin(repositories, identity).await?;
+    writer.write(&archive(id, first)).await?;
+    writer.finish(now_ms()).await
+}
+
+async fn dump(repositories: &[Repository], id: &str) -> Result<Dump, Error> {
+    let metadata = Dump {
+        node: "n1".to_owned(),
+        database: "shop".to_owned(),
+        server_version: 150_000,
+        begun_ms: now_ms(),
+        ..Dump::new(id, &incarnation())
+    };
+    let mut writer = DumpWriter::begin(repositories, &incarnation(), metadata).await?;
+    writer.write(id.as_bytes()).await?;
+    writer.finish(now_ms()).await
+}
+
+fn newest_only() -> RetentionPolicy {
+    RetentionPolicy {
+        last: Some(1),
+        grace: RetentionPeriod { ms: 0 },
+        ..RetentionPolicy::default()
+    }
+}
+
+async fn assert_restores(repository: &Repository, entry: &BackupMetadata, case: &str) {
+    let dir = fast_temp_dir();
+    let into = dir.path().join("data");
+    fs::create_dir(&into).expect("a folder");
+    let write_recovery_signal = |into: &Path| fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string());
+    let restored = restore_into(repository, entry, &into, &[], |_| {}, write_recovery_signal).await;
+    assert!(
+        restored.is_ok() && is_startable(&into, &entry.id),
+        "{case}: {}: {restored:?}",
+        entry.id
+    );
+}
+
+/// A small tmpfs mount, which is unmounted on drop.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn mount_four_mib(mount_point: &Path) -> Option<SmallDisk> {
+        fs::create_dir(mount_point).expect("a folder");
+        let mounted = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"])
+            .arg(mount_point)
+            .output();
+        let mounted = mounted.is_ok_and(|done| done.status.success());
+        mounted.then(|| SmallDisk(mount_point.to_owned()))
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // A failure to unmount cannot be handled here.
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).output();
+    }
+}
+
+#[tokio::test]
+async fn disk_full_during_backup_does_not_block_the_next() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let Some(disk) = SmallDisk::mount_four_mib(&dir.path().join("disk")) else {
+        test_support::skip("mount", "could not mount a tmpfs");
+        return;
+    };
+    let mut config = RepositoryConfig::directory("main", &disk.0);
+    config.compression = repository::Codec::None;
+    let opened = Repository::open_to_write(&config, None).await.expect("opens");
+    let repositories = [opened.clone()];
+    for number in [3, 4] {
+        opened.put_wal(&segment(number), &source()).await.expect("is put");
+    }
+    let long = (0..)
+        .map(|n| format!("bk-{n}"))
+        .find(|id| base(id).len() as u64 > 4 * MIB)
+        .expect("one is long");
+    let short = (0..)
+        .map(|n| format!("bs-{n}"))
+        .find(|id| (base(id).len() as u64) < MIB)
+        .expect("most are");
+    for iteration in 1..4 {
+        let failed = back_up(&repositories, &long, 3).await;
+        assert!(matches!(failed, Err(Error::Store { .. })), "{failed:?}");
+        let failed = dump(&repositories, &format!("dump-{iteration}-1-shop")).await.err();
+        assert!(failed.is_none_or(|error| matches!(error, Error::Store { .. })));
+    }
+    assert_eq!(backups(&opened, &incarnation()).await.expect("lists"), []);
+    let made = back_up(&repositories, &short, 3)
+        .await
+        .expect("there is room for it");
+    assert_restores(&opened, &made, "beside the half one").await;
+    expire(&opened, &incarnation(), &newest_only(), now_ms() + 3 * DAY, &[], false)
+        .await
+        .expect("expires the failed backups");
+    let archived = inventory(&opened, &incarnation()).await.expect("lists");
+    assert_eq!(made.missing_wal(&archived), []);
+    assert_restores(&opened, &made, "after it").await;
+    let verified = verify(&opened, &incarnation(), None, None, |_, _| {}).await;
+    assert_eq!(verified.expect("reads").findings, []);
+}
+
+#[tokio::test]
+async fn retention_frees_space_on_completely_full_disk() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let Some(disk) = SmallDisk::mount_four_mib(&dir.path().join("disk")) else {
+        test_support::skip("mount", "could not mount a tmpfs");
+        return;
+    };
+    let mut config = RepositoryConfig::directory("main", &disk.0);
+    config.compression = repository::Codec::None;
+    let opened = Repository::open_to_write(&config, None).await.expect("opens");
+    for number in [3, 4] {
+        opened.put_wal(&segment(number), &source()).await.expect("is put");
+    }
+    let small = (0..)
+        .map(|n| format!("bs-{n}"))
+        .filter(|id| (base(id).len() as u64) < MIB / 4);
+    for id in small.take(2) {
+        let made = back_up(std::slice::from_ref(&opened), &id, 3).await;
+        made.expect("there is room");
+    }
+    let mut filler = fs::File::create(disk.0.join("somebodys")).expect("created");
+    let policy = RetentionPolicy {
+        grace: RetentionPeriod { ms: DAY },
+        ..newest_only()
+    };
+    let mut backup_counts = Vec::new();
+    for days in [0, 3] {
+        while filler.write_all(&[7; 512]).is_ok() {}
+        let expired = expire(&opened, &incarnation(), &policy, now_ms() + days * DAY, &[], false).await;
+        expired.expect("the ballast provides space");
+        backup_counts.push(backups(&opened, &incarnation()).await.expect("lists").len());
+    }
+    assert_eq!(backup_counts, [2, 1], "marked, and deleted");
+    let verified = verify(&opened, &incarnation(), None, None, |_, _| {}).await;
+    assert_eq!(verified.expect("reads").findings, []);
+}
+
+#[cfg(feature = "s3")]
+mod bucket {
+    use super::*;
+    use crate::test_data::SeededRng;
+    use repository::S3;
+    use scripted_store::{Behavior, Operation, ScriptedStore};
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    fn config(store: &ScriptedStore) -> RepositoryConfig {
+        let mut config = RepositoryConfig::directory("far", "/");
+        config.path = None;
+        config.s3 = Some(S3 {
+            bucket: "b".to_owned(),
+            prefix: String::new(),
+            region: Some("us-east-1".to_owned()),
+            endpoint: Some(store.endpoint()),
+            access_key_id: Some("test".to_owned()),
+            secret_access_key: Some("test".into()),
+        });
+        config
+    }
+
+    /// Retries `work`, as a server or scheduler would.
+    async fn retry_until_done<T>(case: &str, mut work: impl AsyncFnMut(u32) -> Result<T, Error>) -> T {
+        for attempt in 0..60 {
+            match work(attempt).await {
+                Ok(done) => return done,
+                Err(error) => assert!(!matches!(error, Error::Conflict { .. }), "{case}: {error}"),
+            }
+        }
+        panic!("{case}: never done")
+    }
+
+    async fn run_seed(seed: u64) {
+        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("a server");
+        let dir = fast_temp_dir();
+        let near = RepositoryConfig::directory("near", dir.path());
+        let near = Repository::open_to_write(&near, None).await.expect("opens");
+        let far = Repository::open_to_write(&config(&store), None)
+            .await
+            .expect("opens");
+        let both = [near, far];
+        store.script(move |call| {
+            let mut rng = SeededRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ call.number);
+            // Truncate only parts. Truncated metadata would be damage at rest, which is tested elsewhere.
+            let content = call.key.contains("/parts/");
+            match (rng.next_below(64), call.operation) {
+                (0..=2, _) => Behavior::Refuse(503),
+                (3, _) => Behavior::Refuse(500),
+                (4..=5, _) => Behavior::LoseResponse,
+                (6..=8, Operation::Put) => Behavior::DropWrite,
+                (9..=11, Operation::Put) => Behavior::ClaimExists,
+                (12..=17, Operation::Put) if content => Behavior::KeepHalf,
+                (18..=20, Operation::Get) => Behavior::Corrupt,
+                (21..=22, _) => Behavior::Delay(Duration::from_millis(3)),
+                _ => Behavior::Serve,
+            }
+        });
+        let case = format!("seed {seed}");
+        let (mut made, mut dumped) = (Vec::new(), Vec::new());
+        for iteration in 0..4_u64 {
+            for number in [2 * iteration + 3, 2 * iteration + 4] {
+                for repository in &both {
+                    retry_until_done(&case, async |_| {
+                        repository.put_wal(&segment(number), &source()).await.map(drop)
+                    })
+                    .await;
+                }
+            }
+            let entry = retry_until_done(&case, async |attempt| {
+                // Backups that end in the same millisecond would have no order.
+                tokio::time::sleep(Duration::from_millis(2)).await;
+                back_up(&both, &format!("bk-{seed}-{iteration}-{attempt}"), 2 * iteration + 3).await
+            });
+            made.push(entry.await);
+            let entry = retry_until_done(&case, async |attempt| {
+                dump(&both, &format!("dump-{iteration}-{attempt}-shop")).await
+            });
+            dumped.push(entry.await.id);
+            // The run may fail; the next one resumes it.
+            let now_ms = now_ms() + 3 * DAY;
+            let _ = expire(&both[1], &incarnation(), &newest_only(), now_ms, &[], false).await;
+        }
+        store.reset_script();
+        let newest = made.last().expect("four were made");
+        for repository in &both {
+            let all = backups(repository, &incarnation()).await.expect("each entry is whole");
+            let archived = inventory(repository, &incarnation()).await.expect("lists");
+            assert_eq!(archived.wal_gaps(), [], "{case}, {}", repository.name());
+            assert!(
+                all.contains(newest),
+                "{case}, {}: the newest is gone",
+                repository.name()
+            );
+            for entry in &all {
+                assert_eq!(
+                    entry.missing_wal(&archived),
+                    [],
+                    "{case}, {}: {}",
+                    repository.name(),
+                    entry.id
+                );
+                assert_restores(repository, entry, &case).await;
+            }
+            let listed = dumps(repository, &incarnation()).await.expect("each entry is whole");
+            for id in &dumped {
+                assert!(listed.iter().any(|dump| dump.id == *id), "{case}: {id} is gone");
+            }
+            for dump in &listed {
+                let mut content = Vec::new();
+                let read = read_dump(repository, dump, |piece| {
+                    content.extend_from_slice(piece);
+                    Ok(())
+                });
+                let read = read.await;
+                assert!(
+                    read.is_ok() && content == dump.id.as_bytes(),
+                    "{case}: {}: {read:?}",
+                    dump.id
+                );
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn acknowledged_backups_restore_despite_store_faults() {
+        let rounds = crate::env_number("PGCTL_TEST_ROUNDS", 4);
+        let first = crate::env_number("PGCTL_TEST_SEED", 1);
+        for seed in first..first + rounds {
+            run_seed(seed).await;
+        }
+    }
+}

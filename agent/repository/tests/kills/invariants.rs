@@ -1,0 +1,155 @@
+//! The invariants that must hold after every kill.
+
+use crate::workload::{BACKUPS_KEPT, DUMPS_KEPT, key_state, secret};
+use crate::test_data::{Records, Workspace, incarnation, entries_for, segment_with, is_startable};
+use agent_core::pg::TimelineId;
+use repository::{
+    BackupMetadata, Repository, Secret, backups, dumps, inventory, read_dump, rekey, restore_into, verify,
+};
+use std::collections::BTreeSet;
+use std::fs;
+
+/// Checks the workspace after a kill. With `deep`, also reads every object and restores each backup.
+pub async fn check_invariants(workspace: &Workspace, records: Records, deep: bool, case: &str) {
+    for number in 0..2 {
+        let into = workspace.restored(number);
+        let id = fs::read_to_string(workspace.restored_from(number)).unwrap_or_default();
+        if !id.is_empty() {
+            is_startable(&into, &id);
+        }
+    }
+    let journal = workspace.read_journal();
+    let (key, unfinished) = key_state(&journal);
+    if unfinished {
+        let old = Secret::parse(&secret(key - 1)).expect("a key");
+        let changed = rekey(&workspace.far(key), &old, |_| {}).await;
+        assert!(
+            changed.is_ok(),
+            "{case}: could not resume the rekey: {changed:?}"
+        );
+        workspace.record(&format!("rekeyed {key}"));
+    }
+    if entries_for::<String>(&journal, "far").is_empty() {
+        // The worker was killed before it had opened both repositories. The next one opens them.
+        return;
+    }
+    for config in [workspace.near(), workspace.far(key)] {
+        let repository = Repository::open(&config).await.expect("it is a repository");
+        let case = format!("{case}, {}", config.name);
+        let all = backups(&repository, &incarnation()).await.expect("each entry is whole");
+        check_acknowledged_writes(&repository, &journal, &all, records, deep, &case).await;
+        check_dumps(&repository, &journal, &case).await;
+        if deep {
+            verify_and_restore_all(&repository, &all, records, &case).await;
+        }
+    }
+}
+
+/// Checks that all acknowledged writes exist, and that retention deleted only what it may.
+async fn check_acknowledged_writes(
+    repository: &Repository,
+    journal: &[String],
+    all: &[BackupMetadata],
+    records: Records,
+    deep: bool,
+    case: &str,
+) {
+    let archived = inventory(repository, &incarnation()).await.expect("lists");
+    assert_eq!(archived.wal_gaps(), [], "{case}: the WAL archive has a gap");
+    let ids: BTreeSet<&str> = all.iter().map(|entry| entry.id.as_str()).collect();
+    let finished = entries_for::<String>(journal, "made");
+    for id in finished.iter().rev().take(BACKUPS_KEPT) {
+        assert!(
+            ids.contains(id.as_str()),
+            "{case}: {id} was made, is to be kept, and is gone"
+        );
+    }
+    let mut pinned = BTreeSet::new();
+    for note in journal {
+        if let Some(id) = note.strip_prefix("pinned ") {
+            pinned.insert(id);
+        } else if let Some(id) = note.strip_prefix("unpinned ") {
+            pinned.remove(id);
+        }
+    }
+    for id in pinned {
+        assert!(ids.contains(id), "{case}: {id} is pinned and gone");
+    }
+    for entry in all {
+        assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
+    }
+    // All WAL since the oldest retained backup must exist. Earlier WAL may be missing if retention recorded its
+    // deletion.
+    let kept = finished.iter().rev().take(BACKUPS_KEPT);
+    let oldest = kept
+        .filter_map(|id| all.iter().find(|entry| entry.id == *id))
+        .map(|entry| entry.start)
+        .min();
+    for number in entries_for::<u64>(journal, "archived") {
+        let needed = oldest.is_none_or(|start| number >= archived.segment_number(start));
+        let is_expired = archived
+            .expired
+            .iter()
+            .any(|span| span.contains(TimelineId(1), number));
+        assert!(
+            archived.has(TimelineId(1), number) || (is_expired && !needed),
+            "{case}: segment {number} was archived, and is gone"
+        );
+        if deep && !is_expired {
+            let file = segment_with(number, records);
+            let fetched = repository.get_wal(&incarnation(), file.name).await;
+            let same = fetched.as_ref().is_ok_and(|it| it.header.hash == file.hash());
+            assert!(
+                same,
+                "{case}: segment {number}: {:?}",
+                fetched.map(|it| it.header)
+            );
+        }
+    }
+}
+
+async fn check_dumps(repository: &Repository, journal: &[String], case: &str) {
+    let all = dumps(repository, &incarnation()).await.expect("each entry is whole");
+    for dump in &all {
+        let mut content = Vec::new();
+        let read = read_dump(repository, dump, |piece| {
+            content.extend_from_slice(piece);
+            Ok(())
+        });
+        let read = read.await;
+        assert!(
+            read.is_ok() && content == dump.id.as_bytes(),
+            "{case}: {}: {read:?}",
+            dump.id
+        );
+    }
+    for id in entries_for::<String>(journal, "dumped").iter().rev().take(DUMPS_KEPT - 1) {
+        assert!(all.iter().any(|dump| dump.id == *id), "{case}: {id} is gone");
+    }
+}
+
+async fn verify_and_restore_all(repository: &Repository, all: &[BackupMetadata], records: Records, case: &str) {
+    let verified = verify(repository, &incarnation(), None, None, |_, _| {})
+        .await
+        .expect("reads");
+    let (noise, others): (Vec<_>, Vec<_>) = verified
+        .findings
+        .into_iter()
+        .partition(|it| it.why.starts_with("WAL is damaged at"));
+    assert_eq!(others, [], "{case}");
+    assert_eq!(noise.is_empty(), records == Records::Valid, "{case}: {noise:?}");
+    for entry in all {
+        let dir = crate::fast_temp_dir();
+        let into = dir.path().join("data");
+        fs::create_dir(&into).expect("a folder");
+        let write_recovery_signal = |into: &std::path::Path| {
+            fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string())
+        };
+        let restored = restore_into(repository, entry, &into, &[], |_| {}, write_recovery_signal).await;
+        assert!(
+            restored.is_ok() && is_startable(&into, &entry.id),
+            "{case}: {}: {restored:?}",
+            entry.id
+        );
+    }
+}

@@ -1,0 +1,319 @@
+//! The workload of a worker process: it finishes what its predecessor left, then runs random operations until it is
+//! killed.
+
+use crate::test_data::{SeededRng, MIB, SYSTEM, Workspace, archive, incarnation, entries_for, segment, source};
+use repository::{
+    RetentionPeriod, BackupIdentity, BackupWriter, Dump, DumpWriter, Error, Pin, RetentionPolicy, Repository, Secret, backups,
+    expire, expire_dumps, pin, pins, rekey, restore_into, restore_delta, finish_backup, unpin,
+};
+use std::fs;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+pub const BACKUPS_KEPT: usize = 2;
+pub const DUMPS_KEPT: usize = 2;
+const DAY: i64 = 86_400_000;
+
+#[expect(clippy::disallowed_methods, reason = "stores go by it")]
+pub fn now_ms() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+    i64::try_from(since.as_millis()).expect("fits")
+}
+
+/// Returns the number of the encrypted repository's current key, and whether the change to it is unfinished.
+pub fn key_state(journal: &[String]) -> (u64, bool) {
+    let begun = entries_for::<u64>(journal, "rekeying").last().copied().unwrap_or(0);
+    let done = entries_for::<u64>(journal, "rekeyed").last().copied().unwrap_or(0);
+    (begun, begun != done)
+}
+
+pub fn secret(key: u64) -> String {
+    format!("{key:064x}")
+}
+
+struct Worker {
+    workspace: Workspace,
+    rng: SeededRng,
+    near: Repository,
+    far: Repository,
+    /// A counter for IDs that is unique across all workers.
+    id_counter: u64,
+}
+
+/// Takes new backups, and expires the older ones.
+pub async fn replace_backups(workspace: Workspace) -> Result<(), Error> {
+    let mut worker = start_worker(workspace, 1).await?;
+    for old in pins(&worker.near, &incarnation()).await? {
+        worker.workspace.record(&format!("unpinned {}", old.backup));
+        for repository in worker.both() {
+            unpin(&repository, &incarnation(), &old.backup, false).await?;
+        }
+    }
+    for _ in 0..BACKUPS_KEPT {
+        worker.back_up().await?;
+    }
+    worker.expire().await
+}
+
+async fn start_worker(workspace: Workspace, seed: u64) -> Result<Worker, Error> {
+    workspace.record("alive");
+    let mut rng = SeededRng(seed);
+    let (mut near, mut far) = open(&workspace).await?;
+    near = near.with_wal_data_key(&incarnation()).await?;
+    far = far.with_wal_data_key(&incarnation()).await?;
+    let id_counter = workspace.read_journal().len() as u64;
+    let mut worker = Worker {
+        workspace,
+        id_counter,
+        rng: SeededRng(rng.next_below(u64::MAX)),
+        near,
+        far,
+    };
+    worker.resume_unfinished().await?;
+    Ok(worker)
+}
+
+/// Runs random operations until the process is killed.
+pub async fn run_worker(workspace: Workspace, seed: u64) -> Result<(), Error> {
+    let mut worker = start_worker(workspace, seed).await?;
+    loop {
+        // The kill can interrupt any of these.
+        match worker.rng.next_below(12) {
+            0 => worker.push().await?,
+            1 | 2 => worker.back_up().await?,
+            3 | 4 => worker.expire().await?,
+            5 | 6 => worker.dump().await?,
+            7 => worker.change_key().await?,
+            8 => worker.pin().await?,
+            _ => worker.restore().await?,
+        }
+        worker.workspace.record("idle");
+    }
+}
+
+/// Finishes an interrupted key change, and opens both repositories as an agent does.
+async fn open(workspace: &Workspace) -> Result<(Repository, Repository), Error> {
+    let journal = workspace.read_journal();
+    let (key, unfinished) = key_state(&journal);
+    workspace.record("opening");
+    if unfinished {
+        finish_rekey(workspace, key).await?;
+    }
+    let known = |name: &str| entries_for::<String>(&journal, name).pop();
+    let near = Repository::open_to_write(&workspace.near(), known("near").as_deref()).await?;
+    let far = Repository::open_to_write(&workspace.far(key), known("far").as_deref()).await?;
+    if known("far").is_none() {
+        workspace.record(&format!("near {}", near.id()));
+        workspace.record(&format!("far {}", far.id()));
+    }
+    Ok((near, far))
+}
+
+async fn finish_rekey(workspace: &Workspace, key: u64) -> Result<(), Error> {
+    let old = Secret::parse(&secret(key - 1)).expect("a key");
+    rekey(&workspace.far(key), &old, |_| {}).await?;
+    workspace.record(&format!("rekeyed {key}"));
+    Ok(())
+}
+
+impl Worker {
+    fn both(&self) -> [Repository; 2] {
+        [self.near.clone(), self.far.clone()]
+    }
+
+    fn new_name(&mut self, prefix: &str) -> String {
+        self.id_counter += 1;
+        format!("{prefix}-{:06}-{}", self.id_counter, self.rng.next_below(1000))
+    }
+
+    async fn resume_unfinished(&mut self) -> Result<(), Error> {
+        let journal = self.workspace.read_journal();
+        // The server retries each file until it is acknowledged as archived.
+        let done = entries_for::<u64>(&journal, "archived");
+        for number in entries_for::<u64>(&journal, "segment")
+            .into_iter()
+            .filter(|it| !done.contains(it))
+        {
+            self.push_one(number).await?;
+        }
+        let settled = [entries_for::<String>(&journal, "made"), entries_for(&journal, "lost")].concat();
+        for id in entries_for::<String>(&journal, "backup")
+            .into_iter()
+            .filter(|id| !settled.contains(id))
+        {
+            let finished = finish_backup(&self.both(), &incarnation(), std::slice::from_ref(&id)).await?;
+            let outcome = if finished.is_some() { "made" } else { "lost" };
+            self.workspace.record(&format!("{outcome} {id}"));
+        }
+        Ok(())
+    }
+
+    async fn push_one(&self, number: u64) -> Result<(), Error> {
+        let file = segment(number);
+        for repository in self.both() {
+            repository.put_wal(&file, &source()).await?;
+        }
+        self.workspace.record(&format!("archived {number}"));
+        Ok(())
+    }
+
+    async fn push(&mut self) -> Result<(), Error> {
+        let last = entries_for::<u64>(&self.workspace.read_journal(), "segment").pop();
+        let number = last.unwrap_or(2) + 1;
+        self.workspace.record(&format!("segment {number}"));
+        self.push_one(number).await
+    }
+
+    async fn back_up(&mut self) -> Result<(), Error> {
+        self.push().await?;
+        let first = entries_for::<u64>(&self.workspace.read_journal(), "segment")
+            .pop()
+            .expect("just made");
+        let id = self.new_name("bk");
+        self.workspace.record(&format!("backup {id}"));
+        let identity = BackupIdentity {
+            id: id.clone(),
+            incarnation: incarnation(),
+            system_id: SYSTEM,
+            node: "n1".to_owned(),
+            from_standby: true,
+            server_version: 150_000,
+            segment_bytes: MIB,
+            begun_ms: now_ms(),
+            parent: None,
+        };
+        let mut writer = BackupWriter::begin(&self.both(), identity).await?;
+        let archive = archive(&id, first);
+        // Write in small chunks, as a server sends them.
+        for piece in archive.chunks(60_000) {
+            writer.write(piece).await?;
+        }
+        // The backup needs the next segment to be complete.
+        self.push().await?;
+        // Backups that end in the same millisecond would have no order.
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+        writer.finish(now_ms()).await?;
+        self.workspace.record(&format!("made {id}"));
+        Ok(())
+    }
+
+    async fn expire(&mut self) -> Result<(), Error> {
+        self.workspace.record("expiring");
+        let policy = RetentionPolicy {
+            last: Some(u32::try_from(BACKUPS_KEPT).expect("small")),
+            grace: RetentionPeriod { ms: 0 },
+            ..RetentionPolicy::default()
+        };
+        // No backup is running, so time may advance until unfinished ones count as abandoned.
+        let days = 3 * i64::try_from(self.rng.next_below(2)).expect("small");
+        for repository in self.both() {
+            expire(&repository, &incarnation(), &policy, now_ms() + days * DAY, &[], false).await?;
+        }
+        Ok(())
+    }
+
+    async fn dump(&mut self) -> Result<(), Error> {
+        self.id_counter += 1;
+        let id = format!("dump-{:06}-1-shop", self.id_counter);
+        self.workspace.record(&format!("dumping {id}"));
+        let metadata = Dump {
+            node: "n1".to_owned(),
+            database: "shop".to_owned(),
+            server_version: 150_000,
+            begun_ms: now_ms(),
+            ..Dump::new(&id, &incarnation())
+        };
+        let mut writer = DumpWriter::begin(&self.both(), &incarnation(), metadata).await?;
+        writer.write(id.as_bytes()).await?;
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+        writer.finish(now_ms()).await?;
+        self.workspace.record(&format!("dumped {id}"));
+        for repository in self.both() {
+            expire_dumps(&repository, &incarnation(), "dump-", DUMPS_KEPT, i64::MAX).await?;
+        }
+        Ok(())
+    }
+
+    async fn change_key(&mut self) -> Result<(), Error> {
+        let (key, _) = key_state(&self.workspace.read_journal());
+        let next = key + 1;
+        fs::write(self.workspace.0.join(format!("key-{next}")), secret(next)).expect("a key");
+        self.workspace.record(&format!("rekeying {next}"));
+        finish_rekey(&self.workspace, next).await?;
+        let known = self.far.id().to_owned();
+        let far = Repository::open_to_write(&self.workspace.far(next), Some(&known)).await?;
+        self.far = far.with_wal_data_key(&incarnation()).await?;
+        Ok(())
+    }
+
+    async fn pin(&mut self) -> Result<(), Error> {
+        let all = backups(&self.near, &incarnation()).await?;
+        if all.is_empty() {
+            return Ok(());
+        }
+        let index = usize::try_from(self.rng.next_below(all.len() as u64)).expect("small");
+        let id = all[index].id.clone();
+        let pinned = pins(&self.near, &incarnation()).await?;
+        self.workspace.record(&format!("pinning {id}"));
+        if pinned.len() > 2 {
+            for old in pinned {
+                // From this journal entry on, the backup may be deleted.
+                self.workspace.record(&format!("unpinned {}", old.backup));
+                for repository in self.both() {
+                    unpin(&repository, &incarnation(), &old.backup, false).await?;
+                }
+            }
+        }
+        let new_pin = Pin {
+            backup: id.clone(),
+            until_ms: None,
+            hold: false,
+            reason: String::new(),
+            at_ms: now_ms(),
+        };
+        for repository in self.both() {
+            // In the second repository, the backup may be deleted already, or its deletion begun.
+            match pin(&repository, &incarnation(), &new_pin).await {
+                Ok(()) => {}
+                Err(Error::Refused { .. }) => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
+        self.workspace.record(&format!("pinned {id}"));
+        Ok(())
+    }
+
+    async fn restore(&mut self) -> Result<(), Error> {
+        let source = if self.rng.next_below(2) == 0 {
+            &self.near
+        } else {
+            &self.far
+        };
+        let all = backups(source, &incarnation()).await?;
+        if all.is_empty() {
+            return Ok(());
+        }
+        let entry = &all[usize::try_from(self.rng.next_below(all.len() as u64)).expect("small")];
+        let number = self.rng.next_below(2);
+        let into = self.workspace.restored(number);
+        let is_delta = into.join("global/pg_control").exists() && self.rng.next_below(4) > 0;
+        self.workspace.record(&format!("restoring {}", entry.id));
+        if !is_delta {
+            // Start from an empty directory. Remove the control file first, so that a kill leaves nothing startable.
+            let _ = fs::remove_file(into.join("global/pg_control"));
+            let _ = fs::remove_dir_all(&into);
+            fs::create_dir(&into).expect("a folder");
+        }
+        let (from, id) = (self.workspace.restored_from(number), entry.id.clone());
+        let write_recovery_signal = move |into: &std::path::Path| {
+            // The restore counts as complete only with its control file, which is renamed after this.
+            fs::write(&from, &id).map_err(|error| error.to_string())?;
+            fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string())
+        };
+        if is_delta {
+            restore_delta(source, entry, &into, &[], |_| {}, write_recovery_signal).await?;
+        } else {
+            restore_into(source, entry, &into, &[], |_| {}, write_recovery_signal).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! Finds the sessions that block a step, and measures how long the step blocks other sessions.
+
+use super::job::StepFailure;
+use super::sql::{Db, field, literal, regclass_sql};
+use agent_core::cluster::RolloutStep;
+use agent_core::rollout::conflicting_modes;
+use agent_ports::SqlError;
+use futures::future::Either;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// How often to sample the sessions that wait for the step.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A relation that a step locks.
+#[derive(Debug, Clone)]
+pub(super) struct LockTarget {
+    oid: u32,
+    /// The lock modes that conflict with the step's lock.
+    conflicting_modes: &'static [&'static str],
+}
+
+/// A session that holds or awaits a lock that conflicts with a step's lock.
+#[derive(Debug, Clone)]
+pub(super) struct BlockingSession {
+    pub pid: i32,
+    /// A description of the session for messages.
+    pub description: String,
+    /// The role that the session logged in as.
+    pub role: String,
+    pub application: String,
+    pub relation: String,
+    /// The age of the session's transaction, in milliseconds.
+    pub age_ms: u64,
+    /// True for an ordinary client session, which may be canceled.
+    pub cancelable: bool,
+    pub idle: bool,
+}
+
+/// Returns the relations that the step locks, omitting those that do not exist.
+pub(super) async fn targets(worker: &Db, step: &RolloutStep) -> Result<Vec<LockTarget>, StepFailure> {
+    let mut targets = Vec::new();
+    for (name, mode) in &step.locks {
+        let oid: u32 = worker.query_number(&format!("SELECT {}::oid", regclass_sql(name))).await?;
+        if oid != 0 {
+            targets.push(LockTarget {
+                oid,
+                conflicting_modes: conflicting_modes(mode),
+            });
+        }
+    }
+    Ok(targets)
+}
+
+/// Returns the blocking sessions whose transactions are older than `min_age_ms`, oldest first.
+pub(super) async fn blocking_sessions(agent: &Db, targets: &[LockTarget], min_age_ms: u64) -> Result<Vec<BlockingSession>, StepFailure> {
+    if targets.is_empty() {
+        return Ok(Vec::new());
+    }
+    let conditions: Vec<String> = targets
+        .iter()
+        .map(|target| {
+            let modes: Vec<String> = target.conflicting_modes.iter().map(|mode| literal(mode)).collect();
+            format!(
+                "(l.relation = {} AND l.mode IN ({}))",
+                target.oid,
+                modes.join(", ")
+            )
+        })
+        .collect();
+    let sql = format!(
+        "SELECT a.pid, l.relation::regclass::text, age.ms, coalesce(a.application_name, ''), coalesce(a.usename, ''), \
+         coalesce(a.state, ''), coalesce(a.backend_type, ''), coalesce(r.rolsuper OR r.rolreplication, true) \
+         FROM pg_locks l JOIN pg_stat_activity a ON a.pid = l.pid LEFT JOIN pg_roles r ON r.oid = a.usesysid \
+         CROSS JOIN LATERAL (SELECT coalesce(round(extract(epoch FROM clock_timestamp() - a.xact_start) * 1000), 0)::bigint) age(ms) \
+         WHERE l.locktype = 'relation' AND l.pid <> pg_backend_pid() AND a.application_name <> 'pgctl-rollout' \
+         AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+         AND age.ms >= {min_age_ms} AND ({}) ORDER BY age.ms DESC",
+        conditions.join(" OR ")
+    );
+    let blockers = agent.rows(&sql).await?.into_iter().map(|row| {
+        let (application, user) = (field(&row, 3), field(&row, 4));
+        let client = field(&row, 6) == "client backend";
+        let pid = field(&row, 0);
+        let description = if client {
+            format!("{user} ({application}, pid {pid}, {})", field(&row, 5))
+        } else {
+            format!("{} (pid {pid})", field(&row, 6))
+        };
+        BlockingSession {
+            pid: pid.parse().unwrap_or_default(),
+            description,
+            role: user.to_owned(),
+            application: application.to_owned(),
+            relation: field(&row, 1).to_owned(),
+            age_ms: field(&row, 2).parse().unwrap_or_default(),
+            cancelable: client
+                && field(&row, 7) == "f"
+                && application != "pgctl-agent"
+                && application != "pg_dump",
+            idle: field(&row, 5).starts_with("idle in transaction"),
+        }
+    });
+    Ok(blockers.collect())
+}
+
+/// Cancels an ordinary client's statement, or terminates the session if it is idle in a transaction.
+pub(super) async fn cancel(agent: &Db, blocker: &BlockingSession) -> Result<(), StepFailure> {
+    if !blocker.cancelable {
+        return Ok(());
+    }
+    let function = if blocker.idle {
+        "pg_terminate_backend"
+    } else {
+        "pg_cancel_backend"
+    };
+    tracing::warn!(
+        who = blocker.description,
+        age_ms = blocker.age_ms,
+        how = function,
+        "canceling a session that blocks a rollout"
+    );
+    agent.rows(&format!("SELECT {function}({})", blocker.pid)).await?;
+    Ok(())
+}
+
+/// Runs a statement on an index. Also returns the longest observed wait of another session, in milliseconds.
+///
+/// Table owners cannot access the `pg_toast` schema, so the agent's session handles TOAST indexes.
+pub(super) async fn run_index_statement(agent: &Db, worker: &Db, index: &str, sql: &str) -> (Result<(), SqlError>, u64) {
+    let (session, watcher) = match index.starts_with("pg_toast.") {
+        true => (agent, worker),
+        false => (worker, agent),
+    };
+    let (result, stall) = measure_stall(watcher, session.pid, session.run(sql)).await;
+    (result.map(drop), stall)
+}
+
+/// Runs `work` and returns the longest observed wait of another session for the backend `pid`, in milliseconds.
+pub(super) async fn measure_stall<T>(agent: &Db, pid: i32, work: impl Future<Output = T>) -> (T, u64) {
+    // `pg_blocking_pids` also reports sessions that are queued behind a waiting lock request.
+    let sql = format!(
+        "SELECT coalesce(max(round(extract(epoch FROM clock_timestamp() - l.waitstart) * 1000)), 0)::bigint \
+         FROM pg_locks l WHERE NOT l.granted AND l.waitstart IS NOT NULL AND {pid} = ANY (pg_blocking_pids(l.pid))"
+    );
+    let longest = AtomicU64::new(0);
+    let outcome = {
+        let sample_waits = std::pin::pin!(sample_waits(agent, &sql, &longest));
+        match futures::future::select(std::pin::pin!(work), sample_waits).await {
+            Either::Left((outcome, _)) => outcome,
+            Either::Right((never, _)) => match never {},
+        }
+    };
+    (outcome, longest.into_inner())
+}
+
+async fn sample_waits(agent: &Db, sql: &str, longest: &AtomicU64) -> Infallible {
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        // PostgreSQL 13 has no `waitstart`, so the query fails there and the caller has only its upper bound.
+        if let Ok(seen) = agent.query_number::<u64>(sql).await {
+            longest.fetch_max(seen, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Creates a standby's data directory from a base backup of a running server or from a repository.
+
+use super::node::{BackgroundTask, Node};
+use super::actions::{PerformError, spawn_background, record_event, server_of};
+use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
+use agent_core::decide::node::{RestorableBackup, CopySource};
+use agent_core::ids::Epoch;
+use agent_core::time::MonoTime;
+use agent_core::view::Upstream;
+use agent_ports::failpoint;
+use agent_postgres::PgError;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the result of a backup search is cached.
+const BACKUP_CACHE_TTL: Duration = Duration::from_secs(60);
+/// A repository that does not respond within this time is treated as having no backup.
+const BACKUP_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns the cached newest backup: `Some(None)` if there is none, or `None` if a search is needed.
+pub(super) fn cached_backup(node: &Node, now: MonoTime) -> Option<Option<RestorableBackup>> {
+    if node.restores.get().is_none() {
+        return Some(None);
+    }
+    let driver_state = node.lock_state();
+    let (at, found) = driver_state.backup.as_ref()?;
+    (now.since(*at) < BACKUP_CACHE_TTL).then(|| found.clone())
+}
+
+pub(super) fn start_backup_search(node: &Arc<Node>, state: &ClusterState) {
+    let (Some(system_id), Some(restores), Some(server)) =
+        (state.system_id, node.restores.get().cloned(), &node.server)
+    else {
+        return;
+    };
+    let major = server.instance.version_num() / 10_000;
+    let task_node = node.clone();
+    spawn_background(node, BackgroundTask::SearchBackup, async move {
+        let search_result = tokio::time::timeout(BACKUP_SEARCH_TIMEOUT, restores.newest(system_id, major)).await;
+        let found = match search_result {
+            Ok(Ok(found)) => found,
+            Ok(Err(error)) => {
+                tracing::warn!(error, "could not find a backup to restore from");
+                None
+            }
+            Err(_) => {
+                tracing::warn!("the search for a backup timed out; continuing without the repositories");
+                None
+            }
+        };
+        let now = task_node.clock.now();
+        task_node.lock_state().backup = Some((now, found));
+        Ok(())
+    });
+}
+
+/// Takes a base backup from a running server.
+pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), PerformError> {
+    let server = server_of(&node)?;
+    let mut applied = server.operation_lock.lock().await;
+    applied.conf = None;
+    let copy_source = (!is_holder(&node.consensus.state(), &from)).then_some(CopySource::Standby);
+    let progress = |bytes: u64, total: Option<u64>| {
+        if total.is_some_and(|total| bytes > total / 2) {
+            failpoint::reach("standby-copy-half-done");
+        }
+        node.meters
+            .update(ProcedureKind::Reinit, WorkUnit::Bytes, bytes, total)
+    };
+    tracing::info!(
+        host = from.host,
+        port = from.port,
+        "taking a base backup from a running server"
+    );
+    let damage_was_known = server.instance.copy_found_damage();
+    let copied = server.instance.base_backup(&from, progress).await;
+    node.meters.clear(ProcedureKind::Reinit);
+    if let Err(error) = copied {
+        if !damage_was_known && server.instance.copy_found_damage() {
+            let text = format!(
+                "{} has damaged pages; the next copy does not verify checksums: {error}",
+                from.host
+            );
+            super::actions::record_event(&node, "data-damaged", text);
+        }
+        node.lock_state().memory.failed_rungs.extend(copy_source);
+        return Err(error.into());
+    }
+    record_copy(&node, epoch, copy_source).await
+}
+
+/// Restores a backup from a repository. Later WAL comes from the archive and from streaming.
+pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Result<(), PerformError> {
+    let server = server_of(&node)?;
+    let mut applied = server.operation_lock.lock().await;
+    applied.conf = None;
+    let source = node.restores.get().cloned().zip(node.consensus.state().system_id);
+    let (restores, system_id) = source.ok_or(PgError::NotRunning {
+        action: "restore without a repository",
+    })?;
+    let id = backup.clone();
+    let restored = server
+        .instance
+        .restore_with(|target_dir| async move { restores.restore(system_id, id, target_dir).await })
+        .await;
+    if let Err(error) = restored {
+        let mut driver_state = node.lock_state();
+        driver_state.memory.failed_rungs.insert(CopySource::Repository);
+        return Err(error.into());
+    }
+    record_event(
+        &node,
+        "restored-from-backup",
+        format!("restored the data directory from backup {backup}"),
+    );
+    record_copy(&node, epoch, Some(CopySource::Repository)).await?;
+    failpoint::reach("standby-restored");
+    Ok(())
+}
+
+async fn record_copy(node: &Node, epoch: Epoch, copy_source: Option<CopySource>) -> Result<(), PerformError> {
+    match copy_source {
+        // A backup contains no WAL, so its server could not start without an upstream.
+        Some(CopySource::Repository) => node.mark_rewound(epoch).await?,
+        _ => node.set_data_state(Some(epoch), false).await?,
+    }
+    let mut driver_state = node.lock_state();
+    driver_state.last_copy_source = copy_source;
+    driver_state.memory.diverged = None;
+    driver_state.memory.rewind_failed = None;
+    driver_state.rewind_failures.1 = 0;
+    Ok(())
+}
+
+fn is_holder(state: &ClusterState, from: &Upstream) -> bool {
+    let address = state.holder.and_then(|holder| state.replication_address(holder));
+    address == Some((from.host.as_str(), from.port))
+}

@@ -1,0 +1,151 @@
+//! Host shutdown: switches over if this node is the primary, and then stops the server cleanly.
+//!
+//! Otherwise systemd would kill the server. The cluster would have to wait for the lease to expire, and the server
+//! would need crash recovery.
+
+use super::node::{Node, ManagedServer};
+use super::actions::{PROPOSAL_TIMEOUT, stop_primary};
+use agent_core::cluster::{ClusterState, Command, Switchover, SwitchoverPhase, choose_target};
+use agent_core::ids::{NodeId, RequestId};
+use agent_core::view::Server;
+use agent_ports::wall_time::stamp as wall;
+use agent_postgres::{Instance, StopMode};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a shutdown may make no progress before the server is left for the system to kill.
+const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to delay the host shutdown for the next grant once this server has stopped. The other nodes no longer need
+/// this one.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the switchover is checked between state changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns once the local server has stopped. It is not started again.
+pub async fn prepare_host_shutdown(node: &Arc<Node>) {
+    let Some(server) = &node.server else { return };
+    let me = node.id();
+    if is_holder(&node.consensus.state(), me) {
+        match switch_over(node, server).await {
+            Ok(to) => tracing::info!(%to, "switchover completed"),
+            Err(why) => tracing::info!(why, "shutting down the primary without a switchover"),
+        }
+    }
+    let state = node.consensus.state();
+    if is_holder(&state, me) {
+        // The fence receipt saves the other nodes from waiting for the lease to expire.
+        if let Err(error) = stop_primary(node, server, state.epoch).await {
+            tracing::error!(%error, "could not shut down the primary cleanly");
+        }
+        node.report_now.notify_one();
+    }
+    stop_permanently(server).await;
+}
+
+/// Stops the server. The operation lock is never released, so nothing can start the server afterward.
+async fn stop_permanently(server: &ManagedServer) {
+    std::mem::forget(server.operation_lock.lock().await);
+    stop_instance(&server.instance).await;
+}
+
+/// Shuts down the local server if it is running. This also works before the agent has joined a cluster.
+pub async fn stop_instance(instance: &Instance) {
+    instance.adopt().await;
+    let exited = match instance.stop(StopMode::Fast, SHUTDOWN_STALL_TIMEOUT).await {
+        Ok(_) => instance.wait_exit(SHUTDOWN_STALL_TIMEOUT).await,
+        Err(error) => Err(error),
+    };
+    match exited {
+        Ok(()) => tracing::info!("the server is stopped"),
+        Err(error) => tracing::error!(%error, "could not stop the server; the system shutdown will kill it"),
+    }
+}
+
+fn is_holder(state: &ClusterState, me: NodeId) -> bool {
+    state.holder == Some(me)
+}
+
+/// Switches over to another node, if one is eligible now. Returns that node.
+async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId, String> {
+    let me = node.id();
+    let state = node.consensus.state();
+    if state.pause.is_some() {
+        return Err("automation is paused".to_owned());
+    }
+    let (request, to) = match &state.switchover {
+        Some(running) => (running.request.clone(), running.to),
+        None => request_switchover(node, &state).await?,
+    };
+    tracing::info!(
+        to = state.name_of(to),
+        "starting a switchover before system shutdown"
+    );
+    let mut states = node.consensus.watch();
+    let mut stopped_at: Option<Instant> = None;
+    loop {
+        let state = states.borrow_and_update().clone();
+        if !is_holder(&state, me) {
+            return Ok(to);
+        }
+        if let Some(last) = state
+            .last_switchover
+            .as_ref()
+            .filter(|last| last.request == request)
+        {
+            return Err(last.message.clone());
+        }
+        let preparing = state
+            .switchover
+            .as_ref()
+            .is_some_and(|running| running.phase == SwitchoverPhase::Preparing);
+        if preparing && has_lost_standby(node, &state, to) {
+            // The target's host may be shutting down too, for example if the whole cluster is.
+            return Err(format!(
+                "standby \"{}\" is no longer streaming",
+                state.name_of(to)
+            ));
+        }
+        if server.instance.postmaster().borrow().is_none()
+            && stopped_at.get_or_insert_with(Instant::now).elapsed() > GRANT_TIMEOUT
+        {
+            return Err("the server has stopped, but no new primary has been chosen yet".to_owned());
+        }
+        tokio::select! {
+            changed = states.changed() => changed.map_err(|_| "Raft has stopped on this node".to_owned())?,
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// Proposes a switchover. Returns its request ID and target.
+async fn request_switchover(node: &Node, state: &ClusterState) -> Result<(RequestId, NodeId), String> {
+    let age = |member| node.reports.age(member);
+    let to = choose_target(state, &node.reports.view(), age).map_err(|blocker| blocker.detail)?;
+    let request = RequestId(format!(
+        "{}-{}-e{}-{}",
+        Switchover::MACHINE_STOPS,
+        node.id(),
+        state.epoch,
+        node.incarnation
+    ));
+    let command = Command::StartSwitchover {
+        request: request.clone(),
+        to,
+        at: wall(),
+    };
+    let proposed = node.consensus.propose(command, PROPOSAL_TIMEOUT).await;
+    proposed.map_err(|error| error.to_string())?;
+    Ok((request, to))
+}
+
+/// Returns whether the local server is still a primary and `to` no longer streams from it.
+fn has_lost_standby(node: &Node, state: &ClusterState, to: NodeId) -> bool {
+    let observed = node.observed.borrow();
+    match observed.as_ref().map(|(_, pg)| &pg.server) {
+        Some(Server::Primary(primary)) => {
+            let mut streaming = primary.standbys.iter().filter(|standby| standby.streaming);
+            !streaming.any(|standby| state.parse_application_name(to, &standby.application_name).is_some())
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,178 @@
+//! Handles operator requests for the local server: reload, reinitialization, settings validation and source cluster
+//! probes. The node loop performs the resulting copies and starts.
+
+use super::node::Node;
+use super::peers::{Peers, envelope, call_with_timeout};
+use super::reinit::{Request, check_volumes};
+use agent_core::cluster::{SourceSite, ProcedureKind, ServerSettings};
+use agent_core::site_handover::RemoteServer;
+use agent_core::ids::{Epoch, NodeId};
+use agent_ports::LocalServerControl;
+use agent_postgres::Instance;
+use futures::future::{BoxFuture, join_all};
+use proto::supervision::{ProbeSiteRequest, TrySettingsReply, TrySettingsRequest};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a peer may take to validate settings. Validating `pg_hba.conf` entries runs `initdb`.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node may take to probe the source cluster.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a reinitialization request waits for the space check. The node loop repeats it without a time limit.
+const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The driver's implementation of [`LocalServerControl`], for the API.
+pub struct DriverServer {
+    node: Arc<Node>,
+    peers: Peers,
+}
+
+impl DriverServer {
+    #[must_use]
+    pub fn new(node: Arc<Node>) -> DriverServer {
+        DriverServer {
+            peers: Peers::new(&node.connector),
+            node,
+        }
+    }
+
+    /// Fails if this node is the primary, or if a procedure or job blocks its reinitialization.
+    fn check_reinit_allowed(&self) -> Result<(), String> {
+        let node = &self.node;
+        let state = node.consensus.state();
+        if state.holder == Some(node.id()) {
+            return Err("the node is the primary; run \"pgctl switchover\" first".to_owned());
+        }
+        state
+            .may_start(ProcedureKind::Reinit)
+            .map_err(|refusal| refusal.to_string())?;
+        match &node.lock_state().job {
+            Some(job) => Err(format!(
+                "{job} is in progress; wait until \"pgctl list\" shows that it has finished"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    async fn validate_on_peer(&self, node: NodeId, settings: &ServerSettings) -> Result<Vec<String>, String> {
+        let state = self.node.consensus.state();
+        let mut client = self
+            .peers
+            .client(&state, node)
+            .ok_or("the node's address is unknown")?;
+        let request = TrySettingsRequest {
+            envelope: Some(envelope(&state, self.node.id(), node)),
+            settings: serde_json::to_vec(settings).map_err(|error| error.to_string())?,
+        };
+        let reply = call_with_timeout(VALIDATION_TIMEOUT, client.try_settings(request)).await?;
+        match reply.error.is_empty() {
+            true => Ok(reply.refused),
+            false => Err(reply.error),
+        }
+    }
+}
+
+/// Validates the JSON-encoded `settings` with this node's PostgreSQL binaries.
+pub(super) async fn try_settings(instance: &Instance, settings: &[u8]) -> TrySettingsReply {
+    let result = match serde_json::from_slice::<ServerSettings>(settings) {
+        Ok(settings) => validate_locally(instance, settings).await,
+        Err(error) => Err(error.to_string()),
+    };
+    match result {
+        Ok(refused) => TrySettingsReply {
+            refused,
+            error: String::new(),
+        },
+        Err(error) => TrySettingsReply {
+            refused: Vec::new(),
+            error,
+        },
+    }
+}
+
+async fn validate_locally(instance: &Instance, settings: ServerSettings) -> Result<Vec<String>, String> {
+    let instance = instance.clone();
+    // Each validation can run initdb. The thread keeps the lock even if the client disconnects.
+    static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let permit = RUNNING.lock().await;
+    let task = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        instance.validate_settings(&settings)
+    });
+    let result = task.await.map_err(|error| error.to_string())?;
+    result.map_err(|error| error.to_string())
+}
+
+impl LocalServerControl for DriverServer {
+    fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>> {
+        Box::pin(async move {
+            let (state, site) = (&self.node.consensus.state(), &site);
+            let probe_from = |node: NodeId| async move {
+                if node == self.node.id() {
+                    return Some(self.node.server.as_ref()?.instance.probe_site(site).await);
+                }
+                let request = ProbeSiteRequest {
+                    envelope: Some(envelope(state, self.node.id(), node)),
+                    site: serde_json::to_vec(site).ok()?,
+                };
+                let reply = call_with_timeout(PROBE_TIMEOUT, self.peers.client(state, node)?.probe_site(request)).await;
+                serde_json::from_slice(&reply.ok()?.servers).ok()
+            };
+            let probes: Vec<_> = state.data_members().map(|(node, _)| probe_from(node)).collect();
+            join_all(probes).await.into_iter().flatten().flatten().collect()
+        })
+    }
+
+    fn reload(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let server = self.node.server.as_ref().ok_or("a witness has no server")?;
+            let _operation_guard = server.operation_lock.lock().await;
+            let result = server.instance.reload_configuration().await;
+            result.map_err(|error| error.to_string())
+        })
+    }
+
+    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let server = self.node.server.as_ref().ok_or("a witness has no server")?;
+            self.check_reinit_allowed()?;
+            let state = self.node.consensus.state();
+            if state.holder.is_none() && !state.is_standby_cluster() {
+                return Err("there is no primary to copy from yet".to_owned());
+            }
+            let check = check_volumes(&server.instance, delete_old_data);
+            if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK_TIMEOUT, check).await {
+                return Err(error.to_string());
+            }
+            self.check_reinit_allowed()
+        })
+    }
+
+    fn reinit_unrecorded(&self, epoch: Epoch, delete_old_data: bool) {
+        tracing::info!("reinitializing the standby at an operator's request");
+        let mut driver_state = self.node.lock_state();
+        driver_state.reinit.request = Some(Request {
+            epoch,
+            delete_old_data,
+        });
+        driver_state.memory.copy_ordered = true;
+        self.node.wake_loop.notify_one();
+    }
+
+    fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>> {
+        Box::pin(async move {
+            if let Some(server) = &self.node.server {
+                return validate_locally(&server.instance, settings).await;
+            }
+            let state = self.node.consensus.state();
+            let mut failures = Vec::new();
+            for (node, member) in state.data_members() {
+                match self.validate_on_peer(node, &settings).await {
+                    Ok(refused) => return Ok(refused),
+                    Err(why) => failures.push(format!("{}: {why}", member.name)),
+                }
+            }
+            Err(failures.join("; "))
+        })
+    }
+}

@@ -1,0 +1,210 @@
+//! Promotes a standby, and opens it to clients once the first commit of its epoch is acknowledged.
+
+use super::node::{BackgroundTask, Node, ManagedServer, server_conf};
+use super::actions::{PerformError, spawn_background, record_event, server_of, propose_until_committed};
+use super::restore;
+use crate::integrations::HookEvent;
+use agent_core::cluster::{Cause, ClusterState, Command};
+use agent_core::decide::node::{Conf, Grant};
+use agent_core::ids::Epoch;
+use agent_ports::wall_time::stamp as wall;
+use agent_postgres::{PgError, SLOT_PREFIX, UPGRADE_SLOT_PREFIX};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A promotion that replays nothing for this long has failed, and the lease is released.
+const PROMOTION_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of one attempt to have the epoch's first commit acknowledged.
+const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay before the passwords are set. That needs a login, which a normal promotion avoids.
+const SET_PASSWORDS_AFTER: Duration = Duration::from_millis(500);
+
+pub(super) async fn promote(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    grant: Grant,
+    conf: Conf,
+) -> Result<(), PerformError> {
+    let mut applied = server.operation_lock.lock().await;
+    let lease = node.lease.status();
+    let state = node.consensus.state();
+    if !(lease.valid() && lease.epoch == grant.epoch() && state.epoch == grant.epoch()) {
+        return Err(PerformError::LeaseExpired(grant.epoch()));
+    }
+    node.run_hooks(HookEvent::BeforePromotion).await;
+    if let Err(error) = node.lease.open_kernel_lease().await {
+        // This node could hold the epoch but serve no clients, so let another node have the next one.
+        node.lease.stop_renewing(grant.epoch());
+        server.fencer.kill_server(grant.epoch()).await;
+        return Err(error.into());
+    }
+    applied.conf = None;
+    let primary_conf = server_conf(&conf);
+    let promoting = async {
+        if let Some(pledged) = state.granted_at {
+            server.instance.replay_to(pledged, PROMOTION_STALL_TIMEOUT).await?;
+        }
+        reconcile_slots(node, server, &state).await;
+        server.instance.begin_promotion(grant.timeline()).await?;
+        let configuring = async { Ok(server.instance.reconfigure(&primary_conf).await) };
+        tokio::try_join!(server.instance.promote(grant.timeline(), PROMOTION_STALL_TIMEOUT), configuring)
+    };
+    match promoting.await {
+        Ok((position, configured)) => {
+            tracing::info!(epoch = %grant.epoch(), %position, "promoted");
+            if let Err(error) = server.instance.leave_wal_gap(position.lsn).await {
+                tracing::warn!(%error, "logical consumers may skip the first commits of this primary");
+            }
+            agent_ports::failpoint::reach("promotion-completed");
+            node.lock_state().memory.copy_ordered = false;
+            match configured {
+                Ok(_) => applied.conf = Some(conf),
+                // The node loop applies it in its next iteration.
+                Err(error) => tracing::warn!(%error, "could not apply the new primary's configuration yet"),
+            }
+            // The data now defines this epoch's timeline history, so the earlier data state is obsolete.
+            node.set_data_state(Some(grant.epoch()), false).await?;
+            // A promotion completes an in-place restore. If this fails, the node loop retries it.
+            if let Err(error) = restore::keep_restored_data(node).await {
+                tracing::warn!(%error, "could not remove the restore marker");
+            }
+            Ok(())
+        }
+        Err(error) => {
+            if matches!(error, PgError::DamagedWal { .. }) {
+                record_event(node, "wal-damaged", error.to_string());
+                // PostgreSQL can keep rereading the damaged record instead of streaming it again.
+                node.lock_state().memory.copy_ordered = true;
+            }
+            // The server's state is unknown, so it must not keep running.
+            node.lease.stop_renewing(grant.epoch());
+            server.fencer.kill_server(grant.epoch()).await;
+            Err(error.into())
+        }
+    }
+}
+
+/// Drops this standby's copies of logical slots that the previous primary no longer had when it last reported, and
+/// records the slots that this standby lacks.
+async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState) {
+    let reports = node.reports.view();
+    let last_report = || {
+        let previous = state.history.iter().nth_back(1)?;
+        let rule = state.sync.iter().find(|rule| rule.epoch == previous.epoch)?;
+        let (at, report) = reports.reports.get(&previous.holder)?;
+        let pg = report.pg.as_ref()?;
+        // Only the data directory that served clients knows which slots they dropped.
+        let served = previous.opened_at.is_some() && rule.data.get(&previous.holder) == Some(&pg.data?);
+        served.then_some((pg.slot_names.as_ref()?, node.clock.now().since(*at)))
+    };
+    let Some((names, age)) = last_report() else {
+        return;
+    };
+    if let Err(error) = server.instance.drop_slot_copies_except(names, age).await {
+        tracing::warn!(%error, "could not drop the copies of deleted logical replication slots");
+    }
+    let observed = node.observed.borrow().clone();
+    let local_slots = observed.as_ref().and_then(|(_, pg)| pg.slot_names.as_ref());
+    // PostgreSQL's own temporary slots begin with "pg_".
+    let is_internal = |name: &String| {
+        [SLOT_PREFIX, UPGRADE_SLOT_PREFIX, "pg_"]
+            .iter()
+            .any(|it| name.starts_with(it))
+    };
+    let is_lost = |name: &&String| !is_internal(name) && local_slots.is_some_and(|local_slots| !local_slots.contains(name));
+    let lost: Vec<&str> = names.iter().filter(is_lost).map(String::as_str).collect();
+    if !lost.is_empty() {
+        let text = format!(
+            "promoted without these replication slots of the previous primary: {}",
+            lost.join(", ")
+        );
+        record_event(node, "slots-lost", text);
+    }
+}
+
+/// Once per epoch and agent start: completes the timeline history in the operator's WAL archive.
+pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState) {
+    let (epoch, current) = (state.epoch, state.timeline);
+    if !node.gate_open(epoch) || node.lock_state().history_archived == Some(epoch) {
+        return;
+    }
+    let first = state.history.iter().find_map(|record| record.position);
+    let first = first.map_or(current, |position| position.timeline);
+    let (instance, task_node) = (server.instance.clone(), node.clone());
+    spawn_background(node, BackgroundTask::ArchiveHistory, async move {
+        let archived = instance.archive_history_files(first, current).await;
+        archived.map_err(|error| error.to_string())?;
+        task_node.lock_state().history_archived = Some(epoch);
+        Ok(())
+    });
+}
+
+/// Sets the roles' passwords if the first commit is slow. This server may have missed a rotation, and the standbys that must
+/// confirm the commit could then never log in.
+async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
+    tokio::time::sleep(SET_PASSWORDS_AFTER).await;
+    if let Err(error) = server.instance.ensure_roles().await {
+        tracing::debug!(%error, "could not set the passwords of the agents' roles");
+    }
+    std::future::pending().await
+}
+
+pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), String> {
+    let server = server_of(&node).map_err(|error| error.to_string())?;
+    let state = node.consensus.state();
+    let is_bootstrap = state
+        .history
+        .back()
+        .is_some_and(|record| matches!(record.cause, Cause::Creation | Cause::Adoption));
+    if is_bootstrap {
+        // An adopted server skips the promotion, which is what normally opens the kernel lease.
+        let admitted = node.lease.open_kernel_lease().await;
+        admitted.map_err(|error| error.to_string())?;
+    }
+    // After an agent restart the roles exist, and a catalog lock could block this login.
+    let needs_roles = is_bootstrap && state.promotion.is_none();
+    if needs_roles {
+        server
+            .instance
+            .ensure_roles()
+            .await
+            .map_err(|error| error.to_string())?;
+    }
+    let lsn = tokio::select! {
+        written = server.instance.write_epoch_row(epoch, FIRST_COMMIT_TIMEOUT) => written.map_err(|error| error.to_string())?,
+        never = set_passwords_if_slow(server) => match never {},
+    };
+    let lease = node.lease.status();
+    if !(lease.epoch == epoch && lease.valid()) {
+        return Err(format!(
+            "the lease of epoch {epoch} expired before its first commit was acknowledged"
+        ));
+    }
+    node.set_write_gate(Some(epoch));
+    node.lock_state().promoted = Some(epoch);
+    node.run_hooks(HookEvent::Promotion).await;
+    node.wake_loop.notify_one();
+    node.report_now.notify_one();
+    tracing::info!(%epoch, %lsn, "accepting writes: the first commit of this epoch was acknowledged");
+    let open = Command::OpenGate {
+        epoch,
+        timeline: state.timeline,
+        lsn,
+        at: wall(),
+    };
+    propose_until_committed(&node, open).await?;
+    if !needs_roles && let Err(error) = server.instance.ensure_roles().await {
+        tracing::warn!(%error, "could not set the passwords of the agents' roles");
+        // A restarted agent finds them set.
+        if state.promotion.is_none() {
+            node.passwords_outdated.notify_one();
+        }
+    }
+    // `pg_rewind` compares control files, and this one records the new timeline only after a checkpoint.
+    server
+        .instance
+        .checkpoint()
+        .await
+        .map_err(|error| error.to_string())
+}

@@ -1,0 +1,370 @@
+//! The file operations of an in-place restore on this node.
+//!
+//! Invariant: a marker file exists in the state directory from before the old data directory is renamed until it is
+//! moved back or the restored server is promoted. While the marker exists, the server starts only with its recovery
+//! target.
+
+use super::data_state::DataState;
+use super::node::{Node, run_blocking};
+use super::actions::{PerformError, record_event, server_of};
+use agent_core::cluster::{Command, RestoreCommand, RestoreTarget};
+use agent_core::decide::node::RestoredData;
+use agent_core::ids::RequestId;
+use agent_ports::durable;
+use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::{ActiveRecoveryPlan, Restores};
+use agent_postgres::{PgError, Recovery, StopMode};
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the server may take to stop before the restore replaces its data.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The contents of the marker file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RestoreMarker {
+    data: RestoredData,
+    /// The location of the old data directory, or `None` if there was none.
+    aside: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "AsideCondition::is_intact")]
+    aside_condition: AsideCondition,
+    /// The serialized recovery plan, which defines the WAL that the server may fetch once the data is ready.
+    order: String,
+    /// The settings that pause the server at its recovery target.
+    settings: Vec<(String, String)>,
+}
+
+/// The state of the data directory that was set aside. It is reinstated if that directory is moved back.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct AsideCondition {
+    broken: bool,
+    needs_wal: bool,
+}
+
+impl AsideCondition {
+    fn is_intact(&self) -> bool {
+        *self == AsideCondition::default()
+    }
+}
+
+/// The location of the marker file.
+#[derive(Debug, Clone)]
+pub(super) struct RestoreMarkerFile {
+    path: PathBuf,
+}
+
+impl RestoreMarkerFile {
+    pub(super) fn new(state_dir: &Path) -> RestoreMarkerFile {
+        RestoreMarkerFile {
+            path: state_dir.join("restored-in-place.json"),
+        }
+    }
+
+    /// Reads the marker, if there is one. After an error, it is unknown whether the data directory holds restored data.
+    pub(super) fn load(&self) -> Result<Option<RestoreMarker>, String> {
+        let bytes = match fs::read(&self.path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => {
+                return Err(format!(
+                    "could not read file \"{}\": {error}",
+                    self.path.display()
+                ));
+            }
+        };
+        let Checksummed::Valid(text) = checksummed::decode(&bytes) else {
+            return Err(format!("file \"{}\" is corrupt", self.path.display()));
+        };
+        serde_json::from_str(text)
+            .map(Some)
+            .map_err(|error| error.to_string())
+    }
+
+    fn store(&self, marker: &RestoreMarker) -> io::Result<()> {
+        durable::replace(&self.path, checksummed::encode(&serde_json::to_string(marker)?).as_bytes())
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let dir = self.path.parent().unwrap_or(Path::new("/"));
+        fs::File::open(dir)?.sync_all()
+    }
+}
+
+impl RestoreMarker {
+    pub(super) fn data(&self) -> &RestoredData {
+        &self.data
+    }
+
+    fn recovery_request(&self) -> ActiveRecoveryPlan {
+        ActiveRecoveryPlan {
+            recovery_plan: self.order.clone(),
+            aside_wal: self.aside.as_ref().map(|aside| aside.join("pg_wal")),
+            round: self.data.round,
+        }
+    }
+}
+
+async fn set_marker(node: &Node, marker: Option<RestoreMarker>) -> io::Result<()> {
+    let (file, written) = (node.lock_state().restored_file.clone(), marker.clone());
+    run_blocking(move || match &written {
+        Some(marker) => file.store(marker),
+        None => file.remove(),
+    })
+    .await?;
+    let mut driver_state = node.lock_state();
+    driver_state.memory.restored = marker.as_ref().map(|marker| marker.data.clone());
+    driver_state.restored = marker;
+    Ok(())
+}
+
+/// Returns the recovery target that the server must start with, if its data is restored and not yet promoted.
+pub(super) fn recovery(node: &Node) -> Option<Recovery> {
+    let driver_state = node.lock_state();
+    let marker = driver_state.restored.as_ref().filter(|marker| marker.data.ready)?;
+    Some(Recovery {
+        settings: marker.settings.clone(),
+    })
+}
+
+/// Returns whether a pledge may include the server's position. Restored data counts only while its restore is being
+/// committed.
+pub(super) fn may_report_position(node: &Node) -> bool {
+    let state = node.consensus.state();
+    let driver_state = node.lock_state();
+    driver_state.memory
+        .restored
+        .as_ref()
+        .is_none_or(|restored| restored.may_report_position(&state))
+}
+
+/// Resumes supplying WAL to the restored server after an agent restart.
+pub(crate) fn resume_wal_supply(node: &Node, restores: &dyn Restores) {
+    let order = {
+        let driver_state = node.lock_state();
+        driver_state.restored
+            .as_ref()
+            .filter(|marker| marker.data.ready)
+            .map(RestoreMarker::recovery_request)
+    };
+    if order.is_some()
+        && let Err(error) = restores.set_recovery_plan(order)
+    {
+        tracing::error!(
+            error,
+            "cannot supply WAL to the restored server; run \"pgctl restore\" with --abort or --step"
+        );
+    }
+}
+
+fn set_wal_supply(node: &Node, order: Option<ActiveRecoveryPlan>) -> Result<(), PerformError> {
+    match node.restores.get() {
+        Some(restores) => restores.set_recovery_plan(order).map_err(PerformError::Restore),
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn restore(
+    node: Arc<Node>,
+    id: RequestId,
+    round: u32,
+    target: RestoreTarget,
+    resumes: bool,
+) -> Result<(), PerformError> {
+    let outcome = try_restore(&node, &id, round, target, resumes).await;
+    if let Err(error) = &outcome {
+        let restore_command = RestoreCommand::Trouble {
+            id,
+            round,
+            why: format!("node \"{}\": {error}", node.consensus.state().name_of(node.id())),
+        };
+        let command = Command::Restore {
+            request: None,
+            act: Box::new(restore_command),
+            at: agent_ports::wall_time::stamp(),
+        };
+        // This report is only for operators, and the next attempt sends it again.
+        if let Err(error) = node.consensus.propose(command, Duration::from_secs(5)).await {
+            tracing::warn!(%error, "could not report the restore failure to the cluster");
+        }
+    }
+    outcome
+}
+
+async fn try_restore(
+    node: &Arc<Node>,
+    id: &RequestId,
+    round: u32,
+    mut target: RestoreTarget,
+    resumes: bool,
+) -> Result<(), PerformError> {
+    let server = server_of(node)?;
+    let missing = |what: &str| PerformError::Restore(format!("{what} is missing"));
+    let restores = node.restores.get().ok_or_else(|| missing("a repository"))?;
+    let system_id = node
+        .consensus
+        .state()
+        .system_id
+        .ok_or_else(|| missing("the cluster's system identifier"))?;
+    let major = server.instance.version_num() / 10_000;
+    server.instance.check_movable()?;
+    let mut applied = server.operation_lock.lock().await;
+    applied.conf = None;
+    server.instance.stop(StopMode::Immediate, STOP_TIMEOUT).await?;
+    server.instance.wait_exit(STOP_TIMEOUT).await?;
+    let previous = node.lock_state().restored.clone().filter(|marker| marker.data.id == *id);
+    if let (true, Some(marker)) = (resumes, &previous) {
+        // Keep the same backup. A plan from a newer one would omit WAL that this server still needs.
+        target.backup = Some(marker.data.backup.clone());
+    }
+    let planned = restores
+        .plan(system_id, major, target)
+        .await
+        .map_err(PerformError::Restore)?;
+    let aside = match &previous {
+        Some(marker) => marker.aside.clone(),
+        None => server
+            .instance
+            .has_data()
+            .then(|| server.instance.pre_restore_path()),
+    };
+    let data_state = node.lock_state().data_state();
+    let current = AsideCondition {
+        broken: data_state.broken,
+        needs_wal: data_state.rewound,
+    };
+    let mut marker = RestoreMarker {
+        data: RestoredData {
+            id: id.clone(),
+            round,
+            ready: false,
+            backup: planned.backup.clone(),
+        },
+        aside,
+        aside_condition: previous.as_ref().map_or(current, |marker| marker.aside_condition),
+        order: planned.recovery_plan,
+        settings: planned.settings,
+    };
+    if !resumes {
+        set_marker(node, Some(marker.clone())).await?;
+        node.set_data_state(None, false).await?;
+        set_wal_supply(node, None)?;
+        let (instance, dir) = (server.instance.clone(), marker.aside.clone());
+        blocking(move || match dir {
+            Some(dir) => instance.clear_for_restore(&dir),
+            None => instance.remove_restored(),
+        })
+        .await?;
+        let backup = planned.backup.clone();
+        server
+            .instance
+            .restore_with(|dir| async move { restores.restore(system_id, backup, dir).await })
+            .await?;
+    }
+    marker.data.ready = true;
+    set_wal_supply(node, Some(marker.recovery_request()))?;
+    set_marker(node, Some(marker)).await?;
+    Ok(())
+}
+
+async fn blocking(work: impl FnOnce() -> Result<(), PgError> + Send + 'static) -> Result<(), PerformError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| PerformError::Restore(error.to_string()))??;
+    Ok(())
+}
+
+/// Replaces the restored data directory with the old one.
+pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(), PerformError> {
+    let server = server_of(&node)?;
+    let mut applied = server.operation_lock.lock().await;
+    applied.conf = None;
+    let Some(marker) = node.lock_state().restored.clone().filter(|marker| marker.data.id == id) else {
+        return Ok(());
+    };
+    set_wal_supply(&node, None)?;
+    let (instance, dir) = (server.instance.clone(), marker.aside.clone());
+    blocking(move || match dir {
+        Some(dir) => instance.move_back(&dir),
+        None => instance.remove_restored(),
+    })
+    .await?;
+    if !marker.aside_condition.is_intact() {
+        node.update_data_state(|data_state| DataState {
+            broken: marker.aside_condition.broken,
+            rewound: marker.aside_condition.needs_wal,
+            ..data_state
+        })
+        .await?;
+    }
+    set_marker(&node, None).await?;
+    record_event(
+        &node,
+        "old-data-back",
+        "the data directory from before the restore is back in place".to_owned(),
+    );
+    Ok(())
+}
+
+/// Makes the restored data the cluster's data by removing the marker.
+pub(super) async fn keep_restored_data(node: &Arc<Node>) -> Result<(), PerformError> {
+    let Some(marker) = node.lock_state().restored.clone() else {
+        return Ok(());
+    };
+    set_wal_supply(node, None)?;
+    set_marker(node, None).await?;
+    if let Some(aside) = &marker.aside {
+        record_event(
+            node,
+            "restored-data-kept",
+            format!(
+                "the data directory from before the restore is in {}; delete it when you no longer need it",
+                aside.display()
+            ),
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marker_round_trips_and_damage_is_an_error() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = RestoreMarkerFile::new(dir.path());
+        assert_eq!(file.load(), Ok(None));
+        let marker = RestoreMarker {
+            data: RestoredData {
+                id: RequestId("r".to_owned()),
+                round: 2,
+                ready: true,
+                backup: "b".to_owned(),
+            },
+            aside: Some(PathBuf::from("/data.before")),
+            aside_condition: AsideCondition {
+                broken: false,
+                needs_wal: true,
+            },
+            order: "{}".to_owned(),
+            settings: vec![("recovery_target_lsn".to_owned(), "0/10".to_owned())],
+        };
+        file.store(&marker).expect("written");
+        assert_eq!(file.load(), Ok(Some(marker)));
+        let mut bytes = fs::read(&file.path).expect("there");
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        fs::write(&file.path, bytes).expect("damaged");
+        assert!(file.load().is_err());
+        file.remove().expect("removed");
+        file.remove().expect("and again");
+        assert_eq!(file.load(), Ok(None));
+    }
+}

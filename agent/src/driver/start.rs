@@ -1,0 +1,53 @@
+//! Starts the local server, and completes a pending restart.
+
+use super::node::{Node, ManagedServer, startup_conf};
+use super::actions::PerformError;
+use super::restore;
+use crate::integrations::HookEvent;
+use agent_core::decide::node::Conf;
+use std::sync::Arc;
+
+pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) -> Result<(), PerformError> {
+    let mut applied = server.operation_lock.lock().await;
+    if conf.upstream.is_some() && node.must_stay_disconnected() {
+        // The node pledged after the decision was made. Reconnecting to an upstream would break the pledge.
+        return Ok(());
+    }
+    applied.conf = None;
+    let state = node.consensus.state();
+    let mut start_conf = startup_conf(&conf, restore::recovery(node));
+    // In a restart in place no other node takes over, so WAL written before the next promotion stays in the cluster's
+    // timeline history.
+    start_conf.lowers_limits = state.switchover.as_ref().is_some_and(|running| {
+        (running.from, running.to) == (node.id(), node.id()) && running.epoch == state.epoch
+    });
+    // The configuration cannot be changed before recovery is consistent, and that may need WAL from whichever server of
+    // the source cluster is the primary.
+    if let Some((first, following)) = conf
+        .upstream
+        .as_ref()
+        .filter(|it| it.outside)
+        .zip(state.following.as_ref())
+    {
+        let servers = following.site.servers.iter();
+        let others = servers.filter(|(host, port)| (host, *port) != (&first.host, first.port));
+        start_conf.other_upstreams = others.cloned().collect();
+    }
+    let restart = state
+        .restart
+        .as_ref()
+        .filter(|restart| restart.turn == Some(node.id()));
+    if let Some(restart) = restart {
+        node.lock_state().memory.restarted_for = Some(restart.request.clone());
+    }
+    let started = server.instance.start(&start_conf).await;
+    node.lock_state().memory.job_failed_at = started.is_err().then(|| node.clock.now());
+    started?;
+    node.lock_state().started = *server.instance.postmaster().borrow();
+    applied.conf = Some(conf).filter(|_| start_conf.other_upstreams.is_empty());
+    let restarted = std::mem::take(&mut node.lock_state().restarting);
+    if restarted {
+        node.run_hooks(HookEvent::Restart).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,69 @@
+//! The driver's tasks for a major upgrade: hooks at cutover, and importing the old server's configuration.
+
+use super::node::{Node, server_conf};
+use crate::integrations::HookEvent;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const IMPORT_INTERVAL: Duration = Duration::from_secs(1);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs the hooks when clients leave or reach this primary without a change of its role.
+pub async fn run_hooks_when_clients_move(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
+    let (Some(server), Some(hooks)) = (&node.server, node.hooks.get()) else {
+        return drop(stop.wait_for(|stop| *stop).await);
+    };
+    let mut states = node.consensus.watch();
+    let mut admitted = states.borrow_and_update().clients.refused.is_none();
+    loop {
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() { return },
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+        let admits = states.borrow_and_update().clients.refused.is_none();
+        let has_changed = std::mem::replace(&mut admitted, admits) != admits;
+        let Some(epoch) = node.writable().filter(|_| has_changed) else {
+            continue;
+        };
+        if !admits {
+            hooks.notify(HookEvent::Demotion, epoch).await;
+            continue;
+        }
+        let in_effect = async {
+            while server.instance.admits_clients() != Some(true) {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        drop(tokio::time::timeout(ADMISSION_TIMEOUT, in_effect).await);
+        if node.accepts_clients() {
+            hooks.notify(HookEvent::Promotion, epoch).await;
+        }
+    }
+}
+
+/// On the new cluster: applies the changes that an operator makes to the old server's configuration files.
+pub async fn follow_old_configuration(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(IMPORT_INTERVAL) => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+        let Some(server) = &node.server else { continue };
+        if !matches!(server.instance.has_configuration_to_import().await, Ok(true)) {
+            continue;
+        }
+        // Any other action on the server writes its configuration too.
+        let Ok(applied) = server.operation_lock.try_lock() else {
+            continue;
+        };
+        if let Some(conf) = applied
+            .conf
+            .as_ref()
+            .filter(|_| server.instance.postmaster().borrow().is_some())
+            && let Err(error) = server.instance.reconfigure(&server_conf(conf)).await
+        {
+            tracing::warn!(%error, "could not apply the old server's configuration");
+        }
+    }
+}

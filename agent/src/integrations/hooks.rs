@@ -1,0 +1,340 @@
+//! Runs the operator's hooks on promotions, demotions and restarts of the local server.
+//!
+//! Hooks run one at a time, in event order. An event that a newer epoch has superseded is skipped, so that a hook never
+//! moves an address to a former primary.
+//!
+//! A file records that `promotion` has run and `demotion` has not, so that the next agent runs `demotion` after a
+//! crash.
+
+use crate::config::Hook;
+use agent_core::cluster::Command;
+use agent_core::ids::Epoch;
+use agent_core::redact;
+use agent_ports::Consensus;
+use agent_ports::wall_time::stamp;
+use serde_json::json;
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{mpsc, oneshot};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An event that triggers hooks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HookEvent {
+    BeforePromotion,
+    /// The new primary has started to accept clients.
+    Promotion,
+    /// A switchover is about to shut this primary down.
+    BeforeDemotion,
+    /// The local server, which was the primary, has stopped.
+    Demotion,
+    /// An operator has requested a restart of the server.
+    BeforeRestart,
+    Restart,
+}
+
+impl HookEvent {
+    pub const ALL: [HookEvent; 6] = [
+        HookEvent::BeforePromotion,
+        HookEvent::Promotion,
+        HookEvent::BeforeDemotion,
+        HookEvent::Demotion,
+        HookEvent::BeforeRestart,
+        HookEvent::Restart,
+    ];
+
+    /// Returns the name used in the configuration and passed to hooks.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            HookEvent::BeforePromotion => "before-promotion",
+            HookEvent::Promotion => "promotion",
+            HookEvent::BeforeDemotion => "before-demotion",
+            HookEvent::Demotion => "demotion",
+            HookEvent::BeforeRestart => "before-restart",
+            HookEvent::Restart => "restart",
+        }
+    }
+}
+
+/// A handle for queuing hook events. Cheap to clone.
+#[derive(Clone)]
+pub struct Hooks {
+    hooks: Arc<Vec<Hook>>,
+    queue: mpsc::UnboundedSender<QueuedEvent>,
+    newest: Arc<AtomicU64>,
+    /// An earlier agent has run `promotion`, and no agent has run `demotion` since.
+    was_promoted: Arc<AtomicBool>,
+}
+
+/// The paths of the hooks' state files.
+pub struct HookFiles {
+    promoted: PathBuf,
+    /// During a major upgrade, both agents of a node share it, so that one's `demotion` ends before the other's `promotion`.
+    lock: PathBuf,
+}
+
+impl HookFiles {
+    /// `is_upgrade_agent` is set for the new cluster's agent in a major upgrade, whose state directory is inside the old
+    /// agent's.
+    #[must_use]
+    pub fn new(state_dir: &std::path::Path, is_upgrade_agent: bool) -> HookFiles {
+        let shared = state_dir.parent().filter(|_| is_upgrade_agent).unwrap_or(state_dir);
+        HookFiles {
+            promoted: state_dir.join("hooks.promoted"),
+            lock: shared.join("hooks.lock"),
+        }
+    }
+
+    /// Waits for the other agent's hooks. They stay excluded until the result is dropped.
+    fn begin(&self, moment: HookEvent) -> std::io::Result<File> {
+        let lock = File::options().create(true).append(true).open(&self.lock)?;
+        lock.lock()?;
+        // The file need not be durable, and a failover must not wait for a flush. A reboot also drops addresses.
+        if moment == HookEvent::Promotion {
+            File::create(&self.promoted)?;
+        }
+        Ok(lock)
+    }
+}
+
+struct QueuedEvent {
+    moment: HookEvent,
+    epoch: Epoch,
+    /// Dropped when all hooks for the event have finished.
+    _done: oneshot::Sender<()>,
+}
+
+impl Hooks {
+    /// Runs `hooks` on a separate task until every clone is dropped. `report` gets the failure, if any, of each
+    /// event's hooks.
+    #[must_use]
+    pub fn start(
+        hooks: Vec<Hook>,
+        files: HookFiles,
+        consensus: Arc<dyn Consensus>,
+        report: impl Fn(Option<String>) + Send + 'static,
+    ) -> Hooks {
+        let (queue, events) = mpsc::unbounded_channel();
+        let started = Hooks {
+            hooks: Arc::new(hooks),
+            queue,
+            newest: Arc::default(),
+            was_promoted: Arc::new(files.promoted.exists().into()),
+        };
+        if !started.hooks.is_empty() {
+            let (hooks, newest) = (started.hooks.clone(), started.newest.clone());
+            tokio::spawn(run_all(hooks, Arc::new(files), events, newest, consensus, report));
+        }
+        started
+    }
+
+    /// Whether an earlier agent left `demotion` to be run. Only the first call can return true.
+    #[must_use]
+    pub fn take_missed_demotion(&self) -> bool {
+        self.was_promoted.swap(false, Ordering::SeqCst)
+    }
+
+    /// Queues the hooks for `moment`. Returns immediately unless one of them has `wait = true`.
+    pub async fn notify(&self, moment: HookEvent, epoch: Epoch) {
+        let matches_event = |hook: &&Hook| hook.on.contains(&moment);
+        let (has_hooks, waits) = {
+            let hooks = || self.hooks.iter().filter(matches_event);
+            (hooks().count() > 0, hooks().any(|hook| hook.wait))
+        };
+        if matches!(moment, HookEvent::Promotion | HookEvent::Demotion) {
+            self.was_promoted.store(false, Ordering::SeqCst);
+        } else if !has_hooks {
+            return;
+        }
+        self.newest.fetch_max(epoch.0, Ordering::SeqCst);
+        let (done, finished) = oneshot::channel();
+        let queued = QueuedEvent {
+            moment,
+            epoch,
+            _done: done,
+        };
+        if self.queue.send(queued).is_ok() && waits {
+            // The sender is only ever dropped, so the error is expected.
+            let _ = finished.await;
+        }
+    }
+}
+
+async fn run_all(
+    hooks: Arc<Vec<Hook>>,
+    files: Arc<HookFiles>,
+    mut latest_event_epoch: mpsc::UnboundedReceiver<QueuedEvent>,
+    newest: Arc<AtomicU64>,
+    consensus: Arc<dyn Consensus>,
+    report: impl Fn(Option<String>),
+) {
+    while let Some(event) = latest_event_epoch.recv().await {
+        let (task_files, moment) = (files.clone(), event.moment);
+        let lock = tokio::task::spawn_blocking(move || task_files.begin(moment)).await;
+        if let Ok(Err(error)) = &lock {
+            tracing::warn!(%error, "could not record the hook event in the state directory");
+        }
+        let (mut has_run, mut failure) = (false, None);
+        for hook in hooks.iter() {
+            if !hook.on.contains(&event.moment) {
+                continue;
+            }
+            let superseded = || {
+                let latest_event_epoch = Epoch(newest.load(Ordering::SeqCst));
+                is_superseded(event.moment, event.epoch, latest_event_epoch, consensus.state().epoch)
+            };
+            let outcome = run_with_retries(hook, &event, consensus.as_ref(), superseded).await;
+            has_run = true;
+            let outcome = outcome.unwrap_or_else(|why| {
+                failure = Some(format!(
+                    "hook \"{}\" for {} {why}",
+                    hook.program.display(),
+                    moment.name()
+                ));
+                why
+            });
+            tracing::info!(program = %hook.program.display(), event = event.moment.name(), epoch = %event.epoch, outcome, "hook");
+            let state = consensus.state();
+            let command = Command::Note {
+                kind: "hook".to_owned(),
+                text: format!(
+                    "{}: {} for {} in epoch {}: {outcome}",
+                    state.name_of(consensus.node_id()),
+                    hook.program.display(),
+                    event.moment.name(),
+                    event.epoch
+                ),
+                at: stamp(),
+            };
+            let consensus = consensus.clone();
+            // The next hook must not wait for a Raft leader.
+            tokio::spawn(async move {
+                if let Err(error) = consensus.propose(command, RECORD_TIMEOUT).await {
+                    tracing::warn!(%error, "could not record the hook result as a cluster event");
+                }
+            });
+        }
+        if has_run {
+            report(failure);
+        }
+        if moment == HookEvent::Demotion {
+            // If the removal fails, the next agent repeats the hooks.
+            drop(tokio::fs::remove_file(&files.promoted).await);
+        }
+    }
+}
+
+/// Returns whether an event of `epoch` is obsolete.
+///
+/// `latest_event_epoch` is the epoch of the latest queued event, which supersedes all earlier ones. `cluster_epoch` is the cluster's epoch,
+/// possibly another node's, which supersedes only promotions.
+fn is_superseded(moment: HookEvent, epoch: Epoch, latest_event_epoch: Epoch, cluster_epoch: Epoch) -> bool {
+    let is_promotion = matches!(moment, HookEvent::BeforePromotion | HookEvent::Promotion);
+    latest_event_epoch > epoch || (is_promotion && cluster_epoch > epoch)
+}
+
+/// Runs a hook until it succeeds or has no tries left. Returns a description of the outcome.
+async fn run_with_retries(
+    hook: &Hook,
+    event: &QueuedEvent,
+    consensus: &dyn Consensus,
+    superseded: impl Fn() -> bool,
+) -> Result<String, String> {
+    let mut outcome = String::new();
+    for attempt in 1..=hook.tries {
+        if superseded() {
+            return Ok("superseded by a newer epoch".to_owned());
+        }
+        let began = Instant::now();
+        let finished = run(hook, event, consensus).await;
+        let took = format!("after {:.1} s", began.elapsed().as_secs_f32());
+        match finished {
+            Ok(()) => return Ok(format!("done {took}")),
+            Err(why) => outcome = format!("failed {took}, attempt {attempt} of {}: {why}", hook.tries),
+        }
+        if attempt < hook.tries {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+    Err(outcome)
+}
+
+async fn run(hook: &Hook, event: &QueuedEvent, consensus: &dyn Consensus) -> Result<(), String> {
+    let state = consensus.state();
+    let me = consensus.node_id();
+    let address = |node| state.members.get(&node).map(|member| member.postgres.clone());
+    let text = json!({
+        "event": event.moment.name(),
+        "epoch": event.epoch.0,
+        "cluster": state.name,
+        "node": state.name_of(me),
+        "address": address(me),
+        "primary": state.holder.map(|holder| state.name_of(holder)),
+        "primary_address": state.holder.and_then(address),
+        "at_unix_ms": stamp().0,
+    })
+    .to_string();
+    let mut command = tokio::process::Command::new(&hook.program);
+    command
+        .args(&hook.arguments)
+        .env("PGCTL_EVENT", event.moment.name())
+        .env("PGCTL_EPOCH", event.epoch.0.to_string())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    let work = async {
+        let mut child = command.spawn().map_err(|error| error.to_string())?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // A hook need not read its input. Only its exit status counts.
+            let _ = stdin.write_all(text.as_bytes()).await;
+        }
+        child.wait_with_output().await.map_err(|error| error.to_string())
+    };
+    let output = tokio::time::timeout(hook.timeout, work).await.map_err(|_| {
+        format!(
+            "timed out after {} and was killed",
+            agent_core::units::HumanDuration(hook.timeout)
+        )
+    })??;
+    if output.status.success() {
+        return Ok(());
+    }
+    let stderr = redact::program_output(
+        &String::from_utf8_lossy(&output.stderr),
+        &hook.program,
+        &hook.arguments,
+    );
+    let last = stderr
+        .lines()
+        .rfind(|line| !line.trim().is_empty())
+        .unwrap_or_default();
+    let last: String = last.chars().take(200).collect();
+    Err(format!("{}: {last}", output.status))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newer_epoch_supersedes_earlier_events() {
+        let (third, fourth) = (Epoch(3), Epoch(4));
+        for (moment, latest_event_epoch, newest, superseded) in [
+            (HookEvent::Promotion, third, third, false),
+            (HookEvent::Promotion, third, fourth, true),
+            (HookEvent::Demotion, third, fourth, false),
+            (HookEvent::Demotion, fourth, fourth, true),
+        ] {
+            assert_eq!(is_superseded(moment, third, latest_event_epoch, newest), superseded, "{moment:?}");
+        }
+    }
+}

@@ -1,0 +1,376 @@
+//! Pauses PgBouncer while the primary changes, so that its clients wait instead of receiving errors.
+//!
+//! A procedure only pauses. One task per agent resumes, whenever the cluster state says that clients can be served and
+//! no procedure on this node holds a [`Hold`]. So no error path, cancellation or crash can leave a pooler paused.
+
+mod console;
+mod selection;
+
+use crate::lease::Lease;
+use agent_core::cluster::{ClusterState, Command, POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
+use agent_core::ids::{Epoch, NodeId};
+use agent_ports::{Consensus, ProposeError};
+use console::{Console, ConsoleError, WHOLE_POOLER};
+use futures::future::join_all;
+use pg_client::Target;
+use selection::{Identity, Selected};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, MutexGuard, watch};
+
+/// How long transactions may take to end. After that, the procedure is aborted.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the clients of a session pool may take to disconnect. After that, they lose their connection.
+const SESSION_GRACE: Duration = Duration::from_millis(500);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// After a cutover both servers accept connections, and one rejects the login. HAProxy needs this long to notice, and a
+/// pooler that connects earlier waits a second before it retries.
+const REROUTE_DELAY: Duration = Duration::from_millis(400);
+
+#[derive(Debug, thiserror::Error)]
+pub enum PauseError {
+    #[error(transparent)]
+    Console(#[from] ConsoleError),
+    #[error("could not record the pause: {0}")]
+    Record(#[from] ProposeError),
+    #[error("the lease expired while the pause was being recorded")]
+    LeaseExpired,
+}
+
+/// An event that the PgBouncer task reports.
+pub enum PoolerEvent {
+    /// The poolers were resumed after clients had waited this long.
+    Resumed(Duration),
+    /// The current error, if there is one.
+    Health(Option<String>),
+}
+
+/// The pauses and resumes that this agent has performed since it started.
+#[derive(Default)]
+struct LocalPauseState {
+    paused: PoolerDatabases,
+    since: Option<Instant>,
+    /// For each owner, the epoch of its pause record that this agent has resumed.
+    resumed: BTreeMap<NodeId, Epoch>,
+    failing: bool,
+    /// This agent has applied an entry that was committed after its start.
+    is_current: bool,
+}
+
+/// Keeps the poolers paused until the cluster state records the reason for the pause.
+pub struct Hold<'a> {
+    _local: MutexGuard<'a, LocalPauseState>,
+}
+
+/// The configured poolers.
+pub struct Poolers {
+    consoles: Vec<Console>,
+    consensus: Arc<dyn Consensus>,
+    lease: Lease,
+    local: Mutex<LocalPauseState>,
+    /// The last `Upgrade::new_turn` in which the new cluster was seen to accept clients.
+    new_cluster_serves: watch::Sender<Option<u64>>,
+    on_event: Box<dyn Fn(PoolerEvent) + Send + Sync>,
+}
+
+impl Poolers {
+    #[must_use]
+    pub fn new(
+        consoles: Vec<Target>,
+        consensus: Arc<dyn Consensus>,
+        lease: Lease,
+        on_event: impl Fn(PoolerEvent) + Send + Sync + 'static,
+    ) -> Poolers {
+        Poolers {
+            consoles: consoles.into_iter().map(Console::new).collect(),
+            consensus,
+            lease,
+            local: Mutex::default(),
+            new_cluster_serves: watch::channel(None).0,
+            on_event: Box::new(on_event),
+        }
+    }
+
+    /// Pauses this cluster's databases, and waits for their transactions. `backends` are the process IDs of the server that
+    /// clients write to. An unreachable pooler only raises an alert.
+    ///
+    /// # Errors
+    /// A pooler refuses, or a transaction does not end in time. The databases are then resumed.
+    pub async fn pause(&self, backends: BTreeSet<i32>) -> Result<Hold<'_>, PauseError> {
+        let mut local = self.local.lock().await;
+        let (state, node) = (self.consensus.state(), self.consensus.node_id());
+        let addresses = state.members.values().filter_map(|member| member.server());
+        let identity = Identity {
+            addresses: addresses.map(|(host, port)| (host.to_owned(), port)).collect(),
+            backends,
+        };
+        let plans = self
+            .consoles
+            .iter()
+            .map(|console| plan(console, &state, node, &identity));
+        let plans = self.reachable(&mut local, join_all(plans).await)?;
+        if let Some(earlier) = state.pooler_pauses.get(&node) {
+            self.add_pending(&mut local.paused, node, earlier);
+        }
+        for (console, databases) in &plans {
+            let names = databases.iter().map(|database| database.name.clone());
+            local
+                .paused
+                .entry(console.address.clone())
+                .or_default()
+                .extend(names);
+        }
+        if state.level >= POOLER_PAUSE_LEVEL {
+            self.record(Some(PoolerPause::new(state.epoch, local.paused.clone())))
+                .await?;
+            local.is_current = true;
+            // After a failover, another agent may already have resumed the poolers for this record.
+            let lease = self.lease.status();
+            if state.stopped_by_upgrade().is_none() && !(lease.valid() && lease.epoch == state.epoch) {
+                return Err(PauseError::LeaseExpired);
+            }
+        }
+        local.resumed.remove(&node);
+        let begun = Instant::now();
+        let pausing = plans
+            .iter()
+            .map(|(console, databases)| pause_all(console, databases));
+        self.reachable(&mut local, join_all(pausing).await)?;
+        local.since = Some(begun).filter(|_| !plans.is_empty());
+        Ok(Hold { _local: local })
+    }
+
+    /// Reports that the new cluster of an upgrade accepts clients, which this cluster's state cannot show.
+    pub fn new_cluster_serves(&self, new_turn: u64) {
+        self.new_cluster_serves.send_replace(Some(new_turn));
+    }
+
+    /// Resumes the poolers whenever the state allows it, until `stop`.
+    pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        let mut states = self.consensus.watch();
+        let mut cutovers = self.new_cluster_serves.subscribe();
+        let (mut rerouting, mut last_served_epoch) = (false, None);
+        loop {
+            let mut local = self.local.lock().await;
+            let state = states.borrow_and_update().clone();
+            // A restarted agent first sees an old state, whose records may be obsolete.
+            if !local.is_current && local.paused.is_empty() && !state.pooler_pauses.is_empty() {
+                local.is_current = self.catch_up().await;
+                drop(local);
+                if *stop.borrow() {
+                    return;
+                }
+                continue;
+            }
+            let new_turn = *cutovers.borrow_and_update();
+            let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
+                upgrade.new_cluster_admission().refused.is_none() && new_turn == Some(upgrade.new_turn)
+            });
+            if state.accepts_clients() || moved {
+                self.resume_for_older_agents(&mut local, &state, &mut last_served_epoch);
+                if std::mem::take(&mut rerouting) && !self.pending_resumes(&local, &state).is_empty() {
+                    drop(local);
+                    tokio::time::sleep(REROUTE_DELAY).await;
+                    continue;
+                }
+                self.resume(&mut local, &state).await;
+            } else {
+                rerouting |= state.clients.refused.is_some() || state.stopped_by_upgrade().is_some();
+                last_served_epoch = None;
+            }
+            drop(local);
+            tokio::select! {
+                changed = states.changed() => if changed.is_err() { return },
+                _ = cutovers.changed() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL) => {}
+                _ = stop.wait_for(|stop| *stop) => return,
+            }
+        }
+    }
+
+    /// Agents of 0.2.0 pause whole poolers without a record, and rely on every agent to resume them in each epoch.
+    fn resume_for_older_agents(&self, local: &mut LocalPauseState, state: &ClusterState, last_served_epoch: &mut Option<Epoch>) {
+        let is_new = last_served_epoch.replace(state.epoch) != Some(state.epoch);
+        if is_new && state.level == POOLER_PAUSE_LEVEL - 1 {
+            for console in &self.consoles {
+                let databases = local.paused.entry(console.address.clone()).or_default();
+                databases.insert(WHOLE_POOLER.to_owned());
+            }
+        }
+    }
+
+    /// The databases that this agent still has to resume.
+    fn pending_resumes(&self, local: &LocalPauseState, state: &ClusterState) -> PoolerDatabases {
+        let mut pending_resumes = local.paused.clone();
+        for (owner, pause) in state.pooler_pauses_for(self.consensus.node_id()) {
+            if local.resumed.get(&owner) != Some(&pause.epoch) {
+                self.add_pending(&mut pending_resumes, owner, pause);
+            }
+        }
+        pending_resumes
+    }
+
+    fn add_pending(&self, into: &mut PoolerDatabases, owner: NodeId, pause: &PoolerPause) {
+        for console in &self.consoles {
+            if let Some(names) = pending(console, pause, owner == self.consensus.node_id()) {
+                into.entry(console.address.clone())
+                    .or_default()
+                    .extend(names.iter().cloned());
+            }
+        }
+    }
+
+    async fn resume(&self, local: &mut LocalPauseState, state: &ClusterState) {
+        let (node, pending_resumes, probe) = (self.consensus.node_id(), self.pending_resumes(local, state), local.failing);
+        let attempts = self.consoles.iter().map(|console| async {
+            match pending_resumes.get(&console.address) {
+                Some(names) => join_all(names.iter().map(|name| console.resume(name)))
+                    .await
+                    .into_iter()
+                    .collect(),
+                None if probe => console.inspect().await.map(drop),
+                None => Ok(()),
+            }
+        });
+        let results: Vec<Result<(), ConsoleError>> = join_all(attempts).await;
+        let failed = self
+            .consoles
+            .iter()
+            .zip(&results)
+            .filter(|(_, result)| result.is_err());
+        let failed: BTreeSet<&String> = failed.map(|(console, _)| &console.address).collect();
+        local.paused.retain(|address, _| failed.contains(address));
+        // Other nodes' pauses are retried only while their records list a failed pooler.
+        let done = state.pooler_pauses_for(node).filter(|(_, pause)| {
+            !failed
+                .iter()
+                .any(|address| pause.databases.contains_key(*address))
+        });
+        local.resumed = done.map(|(owner, pause)| (owner, pause.epoch)).collect();
+        self.report_health(local, results.iter().filter_map(|result| result.as_ref().err()));
+        if let Some(since) = local.since.take() {
+            (self.on_event)(PoolerEvent::Resumed(since.elapsed()));
+        }
+        self.record_resumes(state, &failed).await;
+        if local.paused.is_empty()
+            && local.resumed.contains_key(&node)
+            && let Err(error) = self.record(None).await
+        {
+            tracing::debug!(%error, "could not delete the record of a PgBouncer pause; retrying");
+        }
+    }
+
+    /// Records which poolers were resumed for former primaries. A failure is retried in the next round.
+    async fn record_resumes(&self, state: &ClusterState, failed: &BTreeSet<&String>) {
+        let node = self.consensus.node_id();
+        for (owner, pause) in state.pooler_pauses_for(node).filter(|(owner, _)| *owner != node) {
+            for Console { address, .. } in &self.consoles {
+                if pause.pending(address).is_none() || failed.contains(address) {
+                    continue;
+                }
+                let (epoch, address) = (pause.epoch, address.clone());
+                let command = Command::RecordPoolerResume {
+                    owner,
+                    epoch,
+                    address,
+                };
+                if let Err(error) = self.consensus.propose(command, RECORD_TIMEOUT).await {
+                    return tracing::debug!(%error, "could not record that PgBouncer was resumed; retrying");
+                }
+            }
+        }
+    }
+
+    /// Commits an entry that changes nothing, because no pause has epoch 0.
+    async fn catch_up(&self) -> bool {
+        let command = Command::RecordPoolerResume {
+            owner: self.consensus.node_id(),
+            epoch: Epoch(0),
+            address: String::new(),
+        };
+        let started = tokio::time::Instant::now();
+        let is_committed = self.consensus.propose(command, RETRY_INTERVAL).await.is_ok();
+        if !is_committed {
+            tokio::time::sleep_until(started + RETRY_INTERVAL).await;
+        }
+        is_committed
+    }
+
+    async fn record(&self, pause: Option<PoolerPause>) -> Result<(), ProposeError> {
+        let node = self.consensus.node_id();
+        let command = Command::RecordPoolerPause { node, pause };
+        self.consensus.propose(command, RECORD_TIMEOUT).await.map(drop)
+    }
+
+    /// Leaves out the results of unreachable poolers, and fails on any other error.
+    fn reachable<T>(
+        &self,
+        local: &mut LocalPauseState,
+        mut results: Vec<Result<T, ConsoleError>>,
+    ) -> Result<Vec<T>, ConsoleError> {
+        if results.iter().any(Result::is_err) {
+            self.report_health(local, results.iter().filter_map(|result| result.as_ref().err()));
+        }
+        results.retain(|result| !matches!(result, Err(ConsoleError::Unreachable { .. })));
+        results.into_iter().collect()
+    }
+
+    fn report_health<'a>(&self, local: &mut LocalPauseState, errors: impl Iterator<Item = &'a ConsoleError>) {
+        let errors: Vec<String> = errors.map(ToString::to_string).collect();
+        local.failing = !errors.is_empty();
+        (self.on_event)(PoolerEvent::Health(local.failing.then(|| errors.join("; "))));
+    }
+}
+
+/// The databases to pause on one pooler. A database that an operator has paused is left alone.
+async fn plan<'a>(
+    console: &'a Console,
+    state: &ClusterState,
+    node: NodeId,
+    identity: &Identity,
+) -> Result<(&'a Console, Vec<Selected>), ConsoleError> {
+    let mut databases = console.inspect().await?.select(identity);
+    let recorded = |name: &String| {
+        let mut pauses = state.pooler_pauses.iter();
+        pauses.any(|(owner, pause)| {
+            pending(console, pause, *owner == node).is_some_and(|names| names.contains(name))
+        })
+    };
+    databases.retain(|database| !database.already_paused || recorded(&database.name));
+    if state.level < POOLER_PAUSE_LEVEL {
+        // If this node fails, the other agents resume only whole poolers.
+        databases = vec![Selected {
+            name: WHOLE_POOLER.to_owned(),
+            already_paused: false,
+            session_pooling: false,
+        }];
+    }
+    Ok((console, databases))
+}
+
+async fn pause_all(console: &Console, databases: &[Selected]) -> Result<(), ConsoleError> {
+    // A PAUSE waits for every paused database, so session pools come last.
+    for (session_pooling, timeout) in [(false, PAUSE_TIMEOUT), (true, SESSION_GRACE)] {
+        let group = databases
+            .iter()
+            .filter(|it| it.session_pooling == session_pooling);
+        for result in join_all(group.map(|it| console.pause(&it.name, timeout))).await {
+            match result {
+                Err(ConsoleError::Timeout { .. }) if session_pooling => {}
+                result => result?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The databases of `console` that `pause` may still hold. Only its owner is sure to reach the same local pooler.
+fn pending<'a>(console: &Console, pause: &'a PoolerPause, is_own: bool) -> Option<&'a BTreeSet<String>> {
+    if is_own && !console.is_shared() {
+        pause.databases.get(&console.address)
+    } else {
+        pause.pending(&console.address)
+    }
+}

@@ -1,0 +1,368 @@
+//! The lease thread's connection to the guard: sends it deadlines and tracks which ones it has confirmed.
+
+use agent_core::ids::Epoch;
+use agent_core::time::ClockReading;
+use agent_fencing::guard::{self, Frame, Guard};
+use socket2::Socket;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often an idle guard is checked for liveness.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The connection to the guard.
+///
+/// A lease lasts only until the deadline that the guard has confirmed. If the guard is lost, its replacement must be
+/// ready before that deadline.
+pub(super) struct GuardLink {
+    guard: Guard,
+    socket: Option<Arc<Socket>>,
+    state: LinkState,
+}
+
+/// The protocol state of [`GuardLink`], without the socket.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct LinkState {
+    /// The last epoch and deadline that were sent to this guard.
+    last_sent: Option<(Epoch, ClockReading)>,
+    /// When the oldest unanswered frame was sent.
+    unanswered_since: Option<ClockReading>,
+    /// When the guard last replied.
+    last_reply: Option<ClockReading>,
+    confirmed: Option<ClockReading>,
+    /// The last deferral request to this guard: the time of the deferred kill, or `None` to cancel the deferral.
+    requested_deferral: Option<Option<ClockReading>>,
+    deferral: Deferral,
+    /// The epoch for which an earlier agent has armed this guard.
+    inherited: Option<Epoch>,
+}
+
+/// The guard's reply to a request to defer the kill.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Deferral {
+    #[default]
+    None,
+    Promised,
+    Frozen,
+}
+
+impl GuardLink {
+    pub fn new(guard: Guard) -> GuardLink {
+        GuardLink {
+            guard,
+            socket: None,
+            state: LinkState::default(),
+        }
+    }
+
+    /// Returns the socket, for polling.
+    pub fn socket(&self) -> Option<Arc<Socket>> {
+        self.socket.clone()
+    }
+
+    /// Returns why there is no guard, or `None` if there is one.
+    pub fn last_error(&self) -> Option<String> {
+        self.guard.last_error()
+    }
+
+    /// Caps `deadline` at the deadline that the guard has confirmed. Returns `None` if it has confirmed none.
+    pub fn limit(&self, deadline: ClockReading) -> Option<ClockReading> {
+        self.state.confirmed.map(|confirmed| confirmed.earlier(deadline))
+    }
+
+    /// Whether a deadline that the guard has confirmed has passed, and the server must be killed. A guard that has
+    /// promised to freeze it instead has `freeze_within` to confirm that.
+    pub fn has_expired(&self, now: ClockReading, freeze_within: Duration) -> bool {
+        self.state.has_expired(now, freeze_within)
+    }
+
+    /// Whether the guard freezes the server at the deadline.
+    pub fn defers(&self) -> bool {
+        self.state.deferral != Deferral::None
+    }
+
+    /// Whether the guard is there, and was armed for `epoch` by an earlier agent.
+    pub fn has_inherited(&self, epoch: Epoch) -> bool {
+        self.socket.is_some() && self.state.inherited == Some(epoch)
+    }
+
+    /// Reads the guard's replies, sends it the current deadline, and has it replaced if it has not replied within
+    /// `timeout`. Returns the latest epoch whose server the guard reports having killed.
+    pub fn synchronize(
+        &mut self,
+        held: Option<(Epoch, ClockReading)>,
+        kill_at: Option<ClockReading>,
+        timeout: Duration,
+        now: ClockReading,
+    ) -> Option<Epoch> {
+        let current = self.guard.connection();
+        if !same_socket(self.socket.as_ref(), current.as_ref()) {
+            self.socket = current;
+            self.state.new_guard();
+        }
+        let socket = self.socket.clone()?;
+        let mut fenced_epoch = None;
+        let lost = loop {
+            match guard::receive(&socket) {
+                Ok(Some(frame)) => fenced_epoch = self.state.on_frame(frame, now).max(fenced_epoch),
+                Ok(None) => {
+                    break self
+                        .state
+                        .is_unresponsive(timeout, now)
+                        .then_some("guard process is not responding");
+                }
+                Err(_) => break Some("guard process exited"),
+            }
+        };
+        let lost = lost.or_else(|| {
+            let frame = self
+                .state
+                .next_deferral_frame(held, kill_at, now)
+                .or_else(|| self.state.next_frame(held, now))?;
+            guard::send(&socket, frame)
+                .err()
+                .map(|_| "could not send to the guard process")
+        });
+        if let Some(why) = lost {
+            self.guard.report_lost(&socket, why);
+            self.socket = None;
+            self.state.deferral = Deferral::None;
+        }
+        fenced_epoch
+    }
+
+    /// Disarms the guard after the server of `epoch` has stopped.
+    pub fn disarm(&mut self, epoch: Epoch) {
+        self.state.disarm();
+        if let Some(socket) = &self.socket {
+            // If this fails, the guard finds nothing to kill at its deadline.
+            let _ = guard::send(socket, Frame::Disarm { epoch });
+        }
+    }
+}
+
+fn same_socket(a: Option<&Arc<Socket>>, b: Option<&Arc<Socket>>) -> bool {
+    match (a, b) {
+        (Some(a), Some(b)) => Arc::ptr_eq(a, b),
+        (None, None) => true,
+        _ => false,
+    }
+}
+
+impl LinkState {
+    /// Resets the state for a new guard. The previous guard's confirmed deadline still limits the lease.
+    fn new_guard(&mut self) {
+        self.last_sent = None;
+        self.unanswered_since = None;
+        self.last_reply = None;
+        self.inherited = None;
+        self.requested_deferral = None;
+        self.deferral = Deferral::None;
+    }
+
+    fn disarm(&mut self) {
+        self.last_sent = None;
+        self.confirmed = None;
+        self.requested_deferral = None;
+        self.deferral = Deferral::None;
+    }
+
+    fn has_expired(&self, now: ClockReading, freeze_within: Duration) -> bool {
+        self.confirmed.is_some_and(|until| match self.deferral {
+            Deferral::None => now.any_reached(until),
+            Deferral::Promised => now.any_reached(until.plus(freeze_within)),
+            Deferral::Frozen => false,
+        })
+    }
+
+    /// The frame that requests, checks or cancels a deferral. A new deadline is sent first.
+    fn next_deferral_frame(
+        &mut self,
+        held: Option<(Epoch, ClockReading)>,
+        kill_at: Option<ClockReading>,
+        now: ClockReading,
+    ) -> Option<Frame> {
+        let (epoch, _) = self.last_sent.filter(|last_sent| held.is_none_or(|held| held == *last_sent))?;
+        let is_past_deadline = self.confirmed.is_some_and(|until| now.any_reached(until));
+        let awaits_freeze = is_past_deadline && self.deferral == Deferral::Promised && self.unanswered_since.is_none();
+        // After the end of the lease, the agent kills the server itself. An earlier agent may have left a deferral.
+        let is_cancelable = self.confirmed.is_some() && !is_past_deadline && held.is_some();
+        if kill_at.is_none() && !is_cancelable {
+            return None;
+        }
+        if self.requested_deferral.replace(kill_at) == Some(kill_at) && !awaits_freeze {
+            return None;
+        }
+        if kill_at.is_none() {
+            self.deferral = Deferral::None;
+        }
+        self.unanswered_since.get_or_insert(now);
+        Some(Frame::Defer {
+            epoch,
+            kill_at: kill_at.unwrap_or_default(),
+        })
+    }
+
+    fn on_frame(&mut self, frame: Frame, now: ClockReading) -> Option<Epoch> {
+        self.last_reply = Some(now);
+        self.unanswered_since = None;
+        self.inherited = match frame {
+            Frame::Armed { epoch, .. } | Frame::Deferred { epoch, .. } if self.confirmed.is_none() => {
+                Some(epoch)
+            }
+            _ => None,
+        };
+        match frame {
+            Frame::Armed { epoch, until } if self.last_sent.is_some_and(|(last_sent, _)| last_sent == epoch) => {
+                // The guard thaws the server when it accepts a deadline in the future.
+                if self.confirmed.replace(until) != Some(until) && self.deferral == Deferral::Frozen {
+                    self.deferral = Deferral::Promised;
+                }
+                None
+            }
+            Frame::Deferred { is_frozen, .. } if self.requested_deferral.flatten().is_some() => {
+                self.deferral = if is_frozen {
+                    Deferral::Frozen
+                } else {
+                    Deferral::Promised
+                };
+                None
+            }
+            Frame::Idle { fenced } => self.last_sent.map(|(last_sent, _)| last_sent).filter(|last_sent| *last_sent <= fenced),
+            _ => None,
+        }
+    }
+
+    fn is_unresponsive(&self, timeout: Duration, now: ClockReading) -> bool {
+        self.unanswered_since
+            .is_some_and(|since| now.any_reached(since.plus(timeout)))
+    }
+
+    /// Returns the next frame to send, if any: a new deadline or a liveness check.
+    fn next_frame(&mut self, held: Option<(Epoch, ClockReading)>, now: ClockReading) -> Option<Frame> {
+        if let Some((epoch, until)) = held.filter(|held| self.last_sent != Some(*held)) {
+            self.last_sent = held;
+            self.unanswered_since.get_or_insert(now);
+            return Some(Frame::Arm { epoch, until });
+        }
+        let ping_is_due = self
+            .last_reply
+            .is_none_or(|last_reply| now.any_reached(last_reply.plus(PING_INTERVAL)));
+        if ping_is_due && self.unanswered_since.is_none() {
+            self.unanswered_since = Some(now);
+            return Some(Frame::Ping);
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EPOCH: Epoch = Epoch(3);
+
+    fn at(ms: u64) -> ClockReading {
+        ClockReading {
+            boot_ns: ms * 1_000_000,
+            raw_ns: ms * 1_000_000,
+        }
+    }
+
+    fn armed(until: u64) -> Frame {
+        Frame::Armed {
+            epoch: EPOCH,
+            until: at(until),
+        }
+    }
+
+    fn arm(until: u64) -> Option<Frame> {
+        Some(Frame::Arm {
+            epoch: EPOCH,
+            until: at(until),
+        })
+    }
+
+    #[test]
+    fn deadline_is_sent_once_and_counts_when_confirmed() {
+        let mut state = LinkState::default();
+        assert_eq!(state.next_frame(Some((EPOCH, at(100))), at(0)), arm(100));
+        assert_eq!(state.next_frame(Some((EPOCH, at(100))), at(1)), None);
+        assert_eq!(state.confirmed, None);
+        state.on_frame(armed(100), at(2));
+        assert_eq!(state.confirmed, Some(at(100)));
+        assert_eq!(state.next_frame(Some((EPOCH, at(125))), at(25)), arm(125));
+        assert_eq!(state.confirmed, Some(at(100)), "the guard has not confirmed it yet");
+    }
+
+    #[test]
+    fn new_guard_is_armed_and_old_deadline_still_applies() {
+        let mut state = LinkState::default();
+        state.next_frame(Some((EPOCH, at(100))), at(0));
+        state.on_frame(armed(100), at(1));
+        state.new_guard();
+        assert_eq!(state.confirmed, Some(at(100)));
+        assert_eq!(state.next_frame(Some((EPOCH, at(100))), at(2)), arm(100));
+    }
+
+    #[test]
+    fn new_deadlines_do_not_hide_an_unresponsive_guard() {
+        let mut state = LinkState::default();
+        let timeout = Duration::from_millis(30);
+        state.next_frame(Some((EPOCH, at(100))), at(0));
+        state.next_frame(Some((EPOCH, at(120))), at(20));
+        assert!(!state.is_unresponsive(timeout, at(29)));
+        assert!(state.is_unresponsive(timeout, at(30)));
+        state.on_frame(armed(100), at(31));
+        assert!(!state.is_unresponsive(timeout, at(60)));
+    }
+
+    #[test]
+    fn the_agent_kills_unless_the_guard_confirms_the_freeze_in_time() {
+        let (mut state, within, kill_at) = (LinkState::default(), Duration::from_millis(10), Some(at(900)));
+        let deferred = |is_frozen| Frame::Deferred {
+            epoch: EPOCH,
+            is_frozen,
+        };
+        state.next_frame(Some((EPOCH, at(100))), at(0));
+        state.on_frame(armed(100), at(1));
+        assert!(state.next_deferral_frame(None, kill_at, at(50)).is_some());
+        state.on_frame(armed(100), at(51));
+        assert!(state.has_expired(at(100), within), "an older guard promises nothing");
+        state.on_frame(deferred(false), at(52));
+        assert_eq!(state.next_deferral_frame(None, kill_at, at(99)), None);
+        assert!(state.next_deferral_frame(None, kill_at, at(100)).is_some());
+        assert!(!state.has_expired(at(109), within) && state.has_expired(at(110), within));
+        state.on_frame(deferred(true), at(105));
+        assert!(!state.has_expired(at(800), within));
+        state.new_guard();
+        assert!(state.has_expired(at(800), within));
+    }
+
+    #[test]
+    fn an_earlier_agents_deadline_is_noticed_but_confirms_no_lease() {
+        let mut state = LinkState::default();
+        state.on_frame(armed(100), at(1));
+        assert_eq!((state.inherited, state.confirmed), (Some(EPOCH), None));
+        state.on_frame(Frame::Idle { fenced: EPOCH }, at(101));
+        assert_eq!(state.inherited, None);
+    }
+
+    #[test]
+    fn idle_guard_is_pinged_periodically() {
+        let mut state = LinkState::default();
+        assert_eq!(state.next_frame(None, at(0)), Some(Frame::Ping));
+        state.on_frame(Frame::Idle { fenced: Epoch(0) }, at(1));
+        assert_eq!(state.next_frame(None, at(900)), None);
+        assert_eq!(state.next_frame(None, at(1_001)), Some(Frame::Ping));
+    }
+
+    #[test]
+    fn reports_a_kill_only_for_the_armed_epoch() {
+        let mut state = LinkState::default();
+        assert_eq!(state.on_frame(Frame::Idle { fenced: EPOCH }, at(0)), None);
+        state.next_frame(Some((Epoch(4), at(100))), at(1));
+        assert_eq!(state.on_frame(Frame::Idle { fenced: EPOCH }, at(2)), None);
+        assert_eq!(state.on_frame(Frame::Idle { fenced: Epoch(4) }, at(3)), Some(Epoch(4)));
+    }
+}

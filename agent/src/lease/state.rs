@@ -1,0 +1,432 @@
+//! The lease state of one node: its voter and lease holder state machines, and the actions that they require.
+
+use super::addresses::Addresses;
+use super::clock;
+use super::guard_link::GuardLink;
+use super::shared::LeaseStatus;
+use super::wire::{Datagram, Key, Kind};
+use agent_core::cluster::LeaseVoters;
+use agent_core::ids::{Epoch, NodeId};
+use agent_core::lease::{Holder, RenewAnswer, Support, Voter};
+use agent_core::time::ClockReading;
+use agent_core::timing::Timing;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// The renewal interval until a majority has acknowledged the lease.
+const INITIAL_RENEW_INTERVAL: Duration = Duration::from_millis(50);
+/// How long after a suspension the server's health probes may still be late.
+const RESUME_GRACE: Duration = Duration::from_secs(3);
+
+/// The state that the lease thread and the rest of the agent share under one lock. No method blocks.
+pub(super) struct LeaseState {
+    pub(super) me: NodeId,
+    pub(super) incarnation: u64,
+    pub(super) key: Option<Key>,
+    /// The previous key, and until when it is accepted. Nodes learn of a new key at different times.
+    pub(super) former_key: Option<(Key, ClockReading)>,
+    pub(super) voter: Voter,
+    pub(super) holder: Option<Holder>,
+    /// The previous epoch's holder state, kept while this node continues into the next epoch without interruption.
+    pub(super) previous_holder: Option<Holder>,
+    pub(super) fenced: Epoch,
+    pub(super) voters: LeaseVoters,
+    pub(super) peers: Addresses,
+    /// Tracks which voter set gave the deadlines that may still be in use.
+    pub(super) support: Support,
+    pub(super) timing: Timing,
+    pub(super) next_renewal: ClockReading,
+    /// The connection to the guard. `None` on a witness.
+    pub(super) guard_link: Option<GuardLink>,
+    /// How long a server may stay frozen after its lease has expired. Zero kills it at once.
+    pub(super) suspension: Duration,
+    /// Whether the cluster's feature level and settings allow suspension.
+    pub(super) may_suspend: bool,
+    /// Until when the voters and the guard are asked to wait for this agent's restart.
+    pub(super) restart_by: Option<ClockReading>,
+    /// When the server was last seen suspended.
+    pub(super) last_suspended: Option<ClockReading>,
+}
+
+impl LeaseState {
+    /// Returns the keys that are accepted for datagrams, the current one first.
+    pub(super) fn keys(&self, now: ClockReading) -> impl Iterator<Item = &Key> {
+        let former = self.former_key.as_ref();
+        let former = former.filter(|(_, until)| !now.any_reached(*until));
+        self.key.iter().chain(former.map(|(key, _)| key))
+    }
+
+    pub(super) fn status(&self) -> LeaseStatus {
+        let now = clock::read();
+        let current = self.holder.as_ref();
+        let deadline = self
+            .confirmed_by_voters(now)
+            .and_then(|deadline| match &self.guard_link {
+                Some(guard_link) => guard_link.limit(deadline),
+                None => Some(deadline),
+            })
+            .filter(|deadline| !now.any_reached(*deadline));
+        LeaseStatus {
+            epoch: current.map_or(Epoch(0), Holder::epoch),
+            deadline,
+            fenced: self.fenced,
+            pledge: self.voter.pledge(),
+            renewed: deadline.and_then(|_| {
+                self.valid_holders(now)
+                    .filter_map(Holder::renewed_at)
+                    .max_by_key(|sent| sent.boot_ns.min(sent.raw_ns))
+            }),
+            timing: self.timing,
+            voters: self.support.version(),
+            suspended: deadline.is_none() && self.defers() && self.resumable_deadline(now).is_some(),
+            just_resumed: self
+                .last_suspended
+                .is_some_and(|at| !now.any_reached(at.plus(RESUME_GRACE))),
+            inherited: current
+                .zip(self.guard_link.as_ref())
+                .is_some_and(|(holder, guard_link)| guard_link.has_inherited(holder.epoch())),
+            kill_at: self.kill_at(now).filter(|_| self.defers()),
+        }
+    }
+
+    fn defers(&self) -> bool {
+        self.guard_link.as_ref().is_some_and(GuardLink::defers)
+    }
+
+    /// The deadline that the guard has confirmed, unless the lease has ended for good.
+    fn resumable_deadline(&self, now: ClockReading) -> Option<ClockReading> {
+        let holder = self
+            .holder
+            .as_ref()
+            .filter(|it| it.epoch() > self.fenced && (it.is_valid(now) || it.is_suspended(now)))?;
+        self.guard_link.as_ref()?.limit(holder.deadline()?)
+    }
+
+    /// Until when the guard should defer the kill. Only a running agent asks for that, when renewals are failing or before
+    /// a planned restart. If the agent dies or hangs, the others fail over anyway, and clients should not wait.
+    fn kill_at(&self, now: ClockReading) -> Option<ClockReading> {
+        let deadline = self
+            .resumable_deadline(now)
+            .filter(|_| self.may_suspend && !self.suspension.is_zero())?;
+        let is_at_risk = now.until_any(deadline) <= self.timing.lease() / 2;
+        self.restart_by
+            .or(is_at_risk.then(|| deadline.plus(self.suspension)))
+    }
+
+    /// Returns the holder states with a valid lease. There are two during an uninterrupted change of epoch, and the
+    /// later deadline then applies.
+    fn valid_holders(&self, now: ClockReading) -> impl Iterator<Item = &Holder> {
+        let holders = [self.holder.as_ref(), self.previous_holder.as_ref()].into_iter().flatten();
+        holders.filter(move |holder| holder.is_valid(now))
+    }
+
+    /// Returns the latest deadline that a majority of the voters has acknowledged.
+    pub(super) fn confirmed_by_voters(&self, now: ClockReading) -> Option<ClockReading> {
+        self.valid_holders(now)
+            .filter_map(Holder::deadline)
+            .max_by_key(|deadline| deadline.boot_ns.min(deadline.raw_ns))
+    }
+
+    /// Sends the guard the current deadline. If the guard has already killed the server, ends the lease and returns
+    /// that epoch.
+    pub(super) fn synchronize_guard(&mut self, now: ClockReading) -> Option<Epoch> {
+        let until = self.confirmed_by_voters(now);
+        let epoch = self.holder.as_ref().map(Holder::epoch);
+        let held = epoch.filter(|epoch| *epoch > self.fenced).zip(until);
+        let kill_at = self.kill_at(now);
+        let fenced_epoch = self
+            .guard_link
+            .as_mut()?
+            .synchronize(held, kill_at, self.timing.renew(), now);
+        let suspension = if self.defers() {
+            self.suspension
+        } else {
+            Duration::ZERO
+        };
+        if let Some(holder) = &mut self.holder {
+            holder.allow_suspension(suspension);
+            if holder.is_suspended(now) {
+                self.last_suspended = Some(now);
+                self.next_renewal = self.next_renewal.earlier(now.plus(INITIAL_RENEW_INTERVAL));
+                if self.voter.pledge() > holder.epoch() {
+                    holder.on_refusal(now);
+                }
+            }
+        }
+        let fenced_epoch = fenced_epoch?;
+        self.end_up_to(fenced_epoch);
+        Some(fenced_epoch)
+    }
+
+    pub(super) fn end_up_to(&mut self, epoch: Epoch) {
+        for holder in [self.holder.as_mut(), self.previous_holder.as_mut()]
+            .into_iter()
+            .flatten()
+            .filter(|holder| holder.epoch() <= epoch)
+        {
+            holder.end();
+        }
+    }
+
+    /// Returns the epoch to fence if a lease was held and none is valid now.
+    ///
+    /// Epochs that were already fenced are ignored, because the first renewal of a later epoch may still be in flight.
+    pub(super) fn expired_epoch(&mut self, now: ClockReading) -> Option<Epoch> {
+        let fenced = self.fenced;
+        // The rest of the fence time remains for the kill.
+        let freeze_within = Duration::from_millis(self.timing.fence_ms) / 3;
+        let guard_is_due = self
+            .guard_link
+            .as_ref()
+            .is_some_and(|guard_link| guard_link.has_expired(now, freeze_within));
+        if !guard_is_due && self.defers() && self.resumable_deadline(now).is_some() {
+            return None;
+        }
+        let mut holders: Vec<&mut Holder> = [self.holder.as_mut(), self.previous_holder.as_mut()]
+            .into_iter()
+            .flatten()
+            .filter(|holder| holder.epoch() > fenced)
+            .collect();
+        if guard_is_due {
+            holders.iter_mut().for_each(|holder| holder.end());
+        }
+        if holders.iter().any(|holder| holder.is_valid(now)) {
+            return None;
+        }
+        let is_expired = holders.iter_mut().any(|holder| holder.is_over(now));
+        let newest = holders.iter().map(|holder| holder.epoch()).max()?;
+        is_expired.then_some(newest)
+    }
+
+    /// Returns how long this node is bound to epochs below `next`, as a voter or by its own valid lease.
+    pub(super) fn bound_for(&self, next: Epoch, now: ClockReading) -> Duration {
+        let own_holders = [self.holder.as_ref(), self.previous_holder.as_ref()].into_iter().flatten();
+        let held = own_holders
+            .filter(|holder| holder.epoch() < next && holder.is_valid(now))
+            .filter_map(Holder::deadline);
+        let left = held
+            .map(|deadline| now.until_any(deadline))
+            .max()
+            .unwrap_or_default();
+        self.voter.bound_for(next, now).max(left)
+    }
+
+    /// Starts a renewal round and returns the datagrams to send.
+    pub(super) fn renewals(&mut self, now: ClockReading) -> Vec<(SocketAddr, Datagram)> {
+        let Some(holder) = self.holder.as_mut().filter(|holder| holder.epoch() > self.fenced) else {
+            return Vec::new();
+        };
+        let Some(renewal) = holder.renew(now) else {
+            return Vec::new();
+        };
+        // Renew rapidly until the first majority, and then at the configured interval.
+        let pause = if holder.is_valid(now) {
+            self.timing.renew()
+        } else {
+            INITIAL_RENEW_INTERVAL
+        };
+        self.next_renewal = now.plus(pause);
+        self.peers
+            .record_sent((renewal.epoch, self.incarnation, renewal.round), now);
+        let promise = if renewal.is_probe {
+            Duration::ZERO
+        } else {
+            self.timing.promise()
+        };
+        let restart_by = self.restart_by.filter(|_| self.defers() && !renewal.is_probe);
+        let restarting = restart_by.map(|by| Kind::Restarting {
+            timeout: now.until_any(by),
+        });
+        let mut out = Vec::new();
+        for node in self.voters.all() {
+            if node == self.me {
+                let answer = self
+                    .voter
+                    .renew(renewal.epoch, self.incarnation, promise, clock::read());
+                if answer == RenewAnswer::Granted {
+                    self.acknowledged(renewal.epoch, renewal.round, node, clock::read());
+                }
+            } else {
+                let datagram = Datagram {
+                    from: self.me,
+                    to: node,
+                    epoch: renewal.epoch,
+                    round: renewal.round,
+                    incarnation: self.incarnation,
+                    kind: Kind::Renew { promise },
+                };
+                for kind in std::iter::once(datagram.kind).chain(restarting) {
+                    out.extend(
+                        self.peers
+                            .addresses_of(node)
+                            .map(|address| (address, Datagram { kind, ..datagram })),
+                    );
+                }
+            }
+        }
+        out
+    }
+
+    /// Records that voter `by` has acknowledged a renewal of `epoch`.
+    fn acknowledged(&mut self, epoch: Epoch, round: u64, by: NodeId, now: ClockReading) {
+        let holders = [self.holder.as_mut(), self.previous_holder.as_mut()].into_iter().flatten();
+        for holder in holders.filter(|holder| holder.epoch() == epoch) {
+            if holder.on_ack(round, by, &self.voters, now)
+                && let Some(deadline) = holder.deadline()
+            {
+                self.support.record_deadline(deadline, self.voters.version);
+            }
+        }
+    }
+
+    /// Returns whether a voter last heard at `heard` has missed two of this node's renewals.
+    pub(super) fn is_silent(&self, heard: Option<ClockReading>, now: ClockReading) -> bool {
+        let renews = self
+            .holder
+            .as_ref()
+            .is_some_and(|holder| holder.epoch() > self.fenced);
+        let timeout = match self.holder.as_ref().and_then(Holder::deadline) {
+            Some(_) => self.timing.renew() * 2,
+            None => INITIAL_RENEW_INTERVAL * 2,
+        };
+        renews && heard.is_none_or(|heard| now.any_reached(heard.plus(timeout)))
+    }
+
+    /// Handles a datagram, and returns the reply for its sender, if any.
+    pub(super) fn receive(
+        &mut self,
+        datagram: Datagram,
+        from: SocketAddr,
+        now: ClockReading,
+    ) -> Option<Datagram> {
+        if datagram.to != self.me {
+            return None;
+        }
+        let is_reply = !matches!(datagram.kind, Kind::Renew { .. });
+        let is_new =
+            (!is_reply || datagram.incarnation == self.incarnation) && self.peers.record_datagram(&datagram, from, now);
+        // Ignore a repeated renewal, whatever its sender. It would bind this voter for longer than the lease holder
+        // asked.
+        if !is_reply && !is_new {
+            return None;
+        }
+        match datagram.kind {
+            Kind::Renew { promise } => {
+                let answer = self
+                    .voter
+                    .renew(datagram.epoch, datagram.incarnation, promise, now);
+                let kind = match answer {
+                    RenewAnswer::Granted => Kind::Granted,
+                    RenewAnswer::Pledged { to } => Kind::Pledged { to },
+                    RenewAnswer::TooLong => Kind::TooLong,
+                };
+                Some(Datagram {
+                    from: self.me,
+                    to: datagram.from,
+                    kind,
+                    ..datagram
+                })
+            }
+            Kind::Granted if datagram.incarnation == self.incarnation => {
+                self.acknowledged(datagram.epoch, datagram.round, datagram.from, now);
+                None
+            }
+            Kind::Restarting { timeout } => {
+                self.voter
+                    .await_restart(datagram.epoch, datagram.incarnation, timeout);
+                None
+            }
+            Kind::Pledged { .. } if is_new => {
+                let holder = self
+                    .holder
+                    .as_mut()
+                    .filter(|holder| holder.epoch() == datagram.epoch)?;
+                holder.on_refusal(now);
+                None
+            }
+            // A refusal is no reason to stop: a majority of the others may still grant it.
+            Kind::Granted | Kind::Pledged { .. } | Kind::TooLong => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> ClockReading {
+        ClockReading {
+            boot_ns: ms * 1_000_000,
+            raw_ns: ms * 1_000_000,
+        }
+    }
+
+    /// Returns a node whose lease of epoch 5 expires at 100 ms, and which has just been granted epoch 6.
+    fn granted_again(fenced: u64) -> LeaseState {
+        let lease = Duration::from_millis(100);
+        let mut voters = LeaseVoters::default();
+        voters.install(1, &[[NodeId(1)].into()], true);
+        let mut before = Holder::new(Epoch(5), lease);
+        let renewal = before.renew(at(0)).expect("a fresh holder renews");
+        assert!(before.on_ack(renewal.round, NodeId(1), &voters, at(1)));
+        LeaseState {
+            me: NodeId(1),
+            incarnation: 1,
+            key: None,
+            former_key: None,
+            voter: Voter::on_start(Epoch(6), lease, at(0)),
+            holder: Some(Holder::new(Epoch(6), lease)),
+            previous_holder: Some(before),
+            fenced: Epoch(fenced),
+            voters,
+            peers: Addresses::default(),
+            support: Support::unknown(at(0)),
+            timing: Timing::default(),
+            next_renewal: at(150),
+            guard_link: None,
+            suspension: Duration::ZERO,
+            may_suspend: false,
+            restart_by: None,
+            last_suspended: None,
+        }
+    }
+
+    #[test]
+    fn repeated_renewal_does_not_extend_the_promise() {
+        let mut holders = granted_again(5);
+        let holder = NodeId(2);
+        holders.peers.set_members([(holder, "n2:7".to_owned())].into());
+        let mut renew = |round, ms| {
+            let renewal = Datagram {
+                from: holder,
+                to: NodeId(1),
+                epoch: Epoch(7),
+                round,
+                incarnation: 1,
+                kind: Kind::Renew {
+                    promise: Duration::from_millis(100),
+                },
+            };
+            let from = "10.0.0.2:7".parse().expect("an address");
+            let answered = holders.receive(renewal, from, at(ms)).is_some();
+            (answered, holders.voter.bound_for(Epoch(8), at(ms)))
+        };
+        assert_eq!(renew(4, 1_000), (true, Duration::from_millis(100)));
+        for (round, ms, left) in [(4, 1_060, 40), (3, 1_090, 10), (4, 1_200, 0)] {
+            assert_eq!(renew(round, ms), (false, Duration::from_millis(left)));
+        }
+        assert_eq!(renew(5, 1_300), (true, Duration::from_millis(100)));
+    }
+
+    #[test]
+    fn fenced_epoch_does_not_end_the_next_one() {
+        assert_eq!(granted_again(5).expired_epoch(at(150)), None);
+    }
+
+    #[test]
+    fn expiry_before_next_confirmation_fences_the_server() {
+        let mut holders = granted_again(4);
+        assert_eq!(holders.expired_epoch(at(99)), None, "the lease of epoch 5 still holds");
+        assert_eq!(holders.expired_epoch(at(150)), Some(Epoch(6)));
+    }
+}

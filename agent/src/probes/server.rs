@@ -1,0 +1,70 @@
+//! The server probes: a query on a persistent session, a new login and a commit.
+
+use super::stopwatch::Stopwatch;
+use super::{Shared, lock};
+use agent_postgres::{ProbeOutcome, CommitProbe, Instance, SessionProbe, NO_TIMEOUT};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Only the query on the open session has a timeout. An abandoned login or commit would leave its backend behind.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Starts the three threads.
+pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Result<()> {
+    let server = instance.clone();
+    spawn_probe_thread("probe-kept", shared, async move |shared: &Shared| {
+        let mut probe = SessionProbe::default();
+        while !shared.stopped() {
+            timed(&shared.persistent_session, probe.probe(&server, QUERY_TIMEOUT)).await;
+            *lock(&shared.connections) = probe.connections;
+            *lock(&shared.clients_wait_for_wal) = probe.clients_wait_for_wal;
+            if probe.serves_clients {
+                *lock(&shared.client_served) = Some(Instant::now());
+            }
+            timed(&shared.postmaster, async { server.probe_postmaster() }).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    })?;
+    let server = instance.clone();
+    spawn_probe_thread("probe-fresh", shared, async move |shared: &Shared| {
+        while !shared.stopped() {
+            timed(&shared.new_session, server.probe_new_session(NO_TIMEOUT)).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    })?;
+    let server = instance.clone();
+    spawn_probe_thread("probe-commit", shared, async move |shared: &Shared| {
+        let mut probe = CommitProbe::default();
+        while !shared.stopped() {
+            timed(&shared.commit, probe.probe(&server, NO_TIMEOUT)).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    })
+}
+
+/// Spawns a thread with its own runtime, so that the probes cannot block each other.
+fn spawn_probe_thread<W>(name: &str, shared: &Arc<Shared>, work: W) -> std::io::Result<()>
+where
+    W: AsyncFnOnce(&Shared) + Send + 'static,
+{
+    let shared = shared.clone();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        agent_ports::hardening::raise_thread_priority();
+        runtime.block_on(work(&shared));
+    })?;
+    Ok(())
+}
+
+async fn timed(stopwatch: &Mutex<Stopwatch>, probe_future: impl Future<Output = ProbeOutcome>) {
+    lock(stopwatch).start();
+    let outcome = probe_future.await;
+    let mut stopwatch = lock(stopwatch);
+    match outcome {
+        ProbeOutcome::Answered | ProbeOutcome::NotApplicable => stopwatch.succeeded(),
+        ProbeOutcome::NoResponse(why) => stopwatch.failed(why),
+    }
+}

@@ -1,0 +1,220 @@
+//! Signal handling and shutdown.
+//!
+//! Stopping or restarting the agent leaves the server running. On a host shutdown the server is stopped cleanly, after
+//! a switchover if it is the primary.
+
+use crate::driver::node::Node;
+use crate::upgrade::{NewAgentRequest, NodeFile};
+use crate::{config, container, credentials, driver, notify};
+use agent_core::view::WatchdogState;
+use agent_fencing::kernel_lease::{PacketFilter, TableId};
+use agent_ports::service_manager;
+use agent_postgres::Instance;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The components to stop on a host shutdown. Each is set once it exists.
+#[derive(Clone, Default)]
+pub struct StopTargets {
+    /// The server; a witness has none.
+    pub server: Arc<OnceLock<Instance>>,
+    /// Set once the node has joined its cluster and manages the server.
+    pub node: Arc<OnceLock<Arc<Node>>>,
+    /// The new cluster's agent during a major upgrade.
+    pub new_agent: Arc<OnceLock<mpsc::UnboundedSender<NewAgentRequest>>>,
+}
+
+impl StopTargets {
+    fn send_to_new_agent(&self, request: NewAgentRequest) {
+        // Without a receiver there is no such agent.
+        let _ = self.new_agent.get().map(|requests| requests.send(request));
+    }
+
+    async fn stop(&self) {
+        let (done, is_done) = oneshot::channel();
+        self.send_to_new_agent(NewAgentRequest::Shutdown(done));
+        let _ = is_done.await;
+        match (self.node.get(), self.server.get()) {
+            (Some(node), _) => driver::prepare_host_shutdown(node).await,
+            (None, Some(server)) => driver::stop_instance(server).await,
+            (None, None) => {}
+        }
+    }
+}
+
+/// What stops the agent, in addition to signals.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StopTrigger {
+    /// Only signals.
+    Signals,
+    /// The end of standard input, which the parent agent holds open.
+    StandardInput,
+}
+
+/// Waits for the end of standard input, or forever if that is not the trigger. Returns whether there was any input,
+/// which requests that the server be stopped too.
+async fn wait_for_stdin_eof(trigger: StopTrigger) -> bool {
+    let (sender, receiver) = oneshot::channel();
+    if trigger == StopTrigger::StandardInput {
+        // Use a plain thread, because the runtime waits for its blocking threads at shutdown.
+        std::thread::spawn(move || {
+            let read = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            sender.send(read.is_ok_and(|bytes| bytes > 0))
+        });
+        receiver.await == Ok(true)
+    } else {
+        std::future::pending().await
+    }
+}
+
+/// The settings that a reload never changes: a mistake in them passes validation, but keeps the agent from starting.
+fn identity(config: &config::NodeConfig) -> String {
+    let server = config
+        .postgres
+        .as_ref()
+        .map(|it| (&it.data_dir, &it.bin_dir, &it.os_user, it.listen));
+    let names = (&config.cluster.name, &config.node.name, &config.node.state_dir);
+    format!(
+        "{:?}",
+        (
+            names,
+            config.peer.listen,
+            config.http.listen,
+            &config.http_tls,
+            server
+        )
+    )
+}
+
+/// Reloads the server's configuration on each SIGHUP. Returns when the agent should restart to apply a changed node file.
+async fn reload_on(
+    mut hangups: Signal,
+    targets: &StopTargets,
+    path: &Path,
+    loaded_text: Option<String>,
+    fixed_settings: String,
+) {
+    loop {
+        hangups.recv().await;
+        targets.send_to_new_agent(NewAgentRequest::Reload);
+        if let Some(server) = targets.server.get()
+            && let Err(error) = server.reload_configuration().await
+        {
+            tracing::warn!(%error, "could not reload the PostgreSQL configuration");
+        }
+        match config::load(path, config::process_environment()) {
+            Err(error) => tracing::error!("keeping the current node configuration: {error}"),
+            Ok(_) if limits::read_to_string(path).ok() == loaded_text => {
+                tracing::info!("reloaded the configuration")
+            }
+            Ok(new)
+                if container::is_supervised()
+                    && identity(&new.config) == fixed_settings
+                    && credentials::trust(&new.config.security).is_ok() =>
+            {
+                return tracing::info!("restarting to apply the node configuration");
+            }
+            Ok(_) => tracing::warn!("the node configuration has changed; restart the agent to apply it"),
+        }
+    }
+}
+
+/// Installs the signal handlers. The returned value becomes true when the agent should exit.
+pub fn on_signal(
+    targets: StopTargets,
+    trigger: StopTrigger,
+    file: &NodeFile,
+) -> anyhow::Result<watch::Receiver<bool>> {
+    let (sender, receiver) = watch::channel(false);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut shutdown = signal(SignalKind::from_raw(container::SHUTDOWN as i32))?;
+    let hangups = signal(SignalKind::hangup())?;
+    let (path, loaded_text) = (file.path.clone(), limits::read_to_string(&file.path).ok());
+    let fixed_settings = identity(&file.config);
+    tokio::spawn(async move {
+        let mut why = tokio::select! {
+            _ = terminate.recv() => None,
+            _ = interrupt.recv() => None,
+            _ = shutdown.recv() => Some("container is stopping"),
+            () = reload_on(hangups, &targets, &path, loaded_text, fixed_settings) => None,
+            stops_server = wait_for_stdin_eof(trigger) => stops_server.then_some("the old cluster's agent is stopping this node"),
+        };
+        if let Ok(true) = tokio::task::spawn_blocking(service_manager::is_host_shutting_down).await {
+            why = why.or(Some("host is shutting down"));
+        }
+        if let Some(why) = why {
+            tracing::info!("{why}: stopping PostgreSQL, after a switchover if it is the primary");
+            tokio::select! {
+                () = targets.stop() => {}
+                never = notify::extend_stop_timeout() => match never {},
+            }
+        } else {
+            tracing::info!(
+                "received stop request; PostgreSQL keeps running (a primary only until its lease expires)"
+            );
+            if let Some(node) = targets.node.get().filter(|node| node.lease.status().valid())
+                && let Ok(false) = tokio::task::spawn_blocking(service_manager::is_service_stopping).await
+            {
+                node.lease.prepare_restart().await;
+            }
+        }
+        sender.send_replace(true);
+        sender.closed().await;
+    });
+    Ok(receiver)
+}
+
+/// Returns the error to report when a task exits unexpectedly.
+///
+/// Tasks that follow the replicated state exit when Raft stops, possibly before its error is visible, so this waits
+/// briefly for that error.
+pub async fn unexpected_exit_error(node: &Node) -> anyhow::Error {
+    tokio::time::timeout(Duration::from_secs(1), consensus_failed(node))
+        .await
+        .unwrap_or_else(|_| {
+            anyhow::anyhow!("an internal task exited unexpectedly; the agent must be restarted")
+        })
+}
+
+/// Waits until Raft stops on this node, and returns the error.
+pub async fn consensus_failed(node: &Node) -> anyhow::Error {
+    let error = node.consensus.failed().await;
+    anyhow::anyhow!("agent is exiting because Raft has stopped on this node: {error}")
+}
+
+/// Fences the server if this node holds a lease. Then waits briefly for the watchdog to be disarmed.
+pub async fn release_lease(node: &Node) {
+    let status = node.lease.status();
+    node.lease.stop_renewing(status.epoch);
+    if let Some(server) = node
+        .server
+        .as_ref()
+        .filter(|_| status.deadline.is_some() || status.suspended)
+    {
+        // After this timeout, the guard is left to kill the server.
+        let _ = tokio::time::timeout(Duration::from_secs(10), server.fencer.kill_server(status.epoch)).await;
+    }
+    let armed = || {
+        node.watchdog
+            .as_ref()
+            .is_some_and(|watchdog| watchdog.report().state == WatchdogState::Armed)
+    };
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(1);
+    while armed() && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Removes the kernel lease of a server that has stopped permanently. The expired lease would block the next server on
+/// that port.
+pub(crate) fn remove_kernel_lease(listen: std::net::SocketAddr, state_dir: &std::path::Path) {
+    if let Ok(Some(filter)) = PacketFilter::find(TableId::new(listen, state_dir), Box::new(crate::lease::clock::read))
+        && let Err(error) = filter.remove()
+    {
+        tracing::warn!(%error, "could not remove the kernel lease of a stopped server");
+    }
+}

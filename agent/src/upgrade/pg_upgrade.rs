@@ -1,0 +1,250 @@
+//! The `pg_upgrade` method. It runs on the primary's node, before and after the server stops, and converts that node's
+//! data directory.
+//!
+//! The new cluster's agents run from the start, without a data directory. The one on this node receives the converted
+//! directory once it is complete.
+
+use super::executor::UpgradeExecutor;
+use super::reconcile::Difference;
+use super::primary::fetch_new_cluster;
+use super::find_bin_dir;
+use agent_core::cluster::{StepError, TransferMode, UPGRADE_GATE_LEVEL, UpgradeRequest, UpgradePhase};
+use agent_core::pg::{ControlFile, ControlState};
+use agent_core::view::{PgObservation, Server};
+use agent_ports::wall_time::stamp;
+use agent_postgres::{ConversionProgress, Successor};
+use std::time::Duration;
+
+/// A marker in the new agent's state directory: the work after the conversion is complete.
+const DONE_FILE: &str = "pg_upgrade.done";
+/// Selects the streaming synchronous standbys.
+const SYNC_STANDBYS_SQL: &str = "SELECT pid::text FROM pg_stat_replication WHERE state = 'streaming' AND sync_state IN ('sync', 'quorum')";
+
+impl super::Upgrades {
+    /// Whether the extensions and statistics of the converted databases are up to date.
+    pub(super) fn has_finished_conversion(&self, upgrade: &agent_core::cluster::Upgrade) -> bool {
+        self.file.paths(upgrade.to).state_dir.join(DONE_FILE).exists()
+    }
+}
+
+const REPORT_POLL: Duration = Duration::from_millis(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether a running or stopped standby has WAL beyond the start of `primary`'s last checkpoint record.
+fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
+    let reached = match (&standby.server, standby.control) {
+        (Server::Standby(running), _) => (running.position.timeline, running.position.lsn),
+        (_, Some(control)) => (control.min_recovery_timeline, control.min_recovery),
+        (_, None) => return false,
+    };
+    standby.strayed.is_none() && reached.0 == primary.timeline && reached.1 > primary.checkpoint
+}
+
+impl UpgradeExecutor<'_> {
+    pub(super) async fn successor(&self) -> Result<Successor, String> {
+        let paths = self.upgrades.file.paths(self.upgrade.to);
+        // Until this upgrade owns the directory, the files of an aborted one may still be being removed.
+        let claimed = async {
+            while paths.owner().as_ref() != Some(&self.upgrade.id.0) {
+                tokio::time::sleep(REPORT_POLL).await;
+            }
+        };
+        tokio::time::timeout(REPORT_TIMEOUT, claimed).await.map_err(
+            |_| "the new cluster's agent has not started on the primary's node; see the agent log",
+        )?;
+        Ok(Successor {
+            major: self.upgrade.to,
+            bin_dir: find_bin_dir(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?,
+            data_dir: paths.data_dir.ok_or("this node has no PostgreSQL server")?,
+            state_dir: paths.state_dir,
+            // A file copy exists only to be converted, so `pg_upgrade` can link its files.
+            transfer: self.upgrade.transfer.unwrap_or(TransferMode::Link),
+        })
+    }
+
+    /// Initializes the new data directory and runs `pg_upgrade --check`. Clients are unaffected.
+    pub(super) async fn prepare_pg_upgrade(&self) -> Result<(), StepError> {
+        let successor = self.successor().await?;
+        let begun = self.server.begin_successor(&successor).await;
+        // Both steps take seconds, and their errors require a change to the database or the host, so retrying is
+        // pointless.
+        begun.map_err(StepError::needs_operator)?;
+        self.check_compatibility(&successor).await.map_err(StepError::needs_operator)?;
+        Ok(self.advance_to(UpgradePhase::Ready).await?)
+    }
+
+    async fn check_compatibility(&self, successor: &Successor) -> Result<(), String> {
+        let checked = self.server.check_successor(successor).await;
+        checked.map_err(|error| error.to_string())
+    }
+
+    pub(super) async fn stop_if_requested(&self) -> Result<(), String> {
+        let successor = self.successor().await?;
+        if successor.progress() != ConversionProgress::Initialized {
+            // Another node has become the primary.
+            return self.advance_to(UpgradePhase::Building).await;
+        }
+        if self.upgrade.order != Some(UpgradeRequest::Cutover) {
+            return Ok(());
+        }
+        let ready = async {
+            self.require_no_rollout()?;
+            let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+            let (_, obstacles) = self.decide_on_forwarding().await?;
+            let mut differences = self.classify_obstacles(obstacles).0;
+            // While some agents are outdated, nothing can be accepted.
+            if self.state.level >= UPGRADE_GATE_LEVEL {
+                differences.extend(self.subscriptions_that_stop().await?);
+            }
+            super::reconcile::require_accepted(self.upgrade, &differences)?;
+            let local_member = cluster
+                .members
+                .iter()
+                .find(|it| it.name == self.upgrades.file.config.node.name);
+            let local_member = local_member.ok_or("this node is not a member of the new cluster")?;
+            self.confirm_inheritance(&local_member.peer).await?;
+            self.check_compatibility(&successor).await?;
+            // A checkpoint now shortens the shutdown, during which clients wait.
+            let session = self.local_session().await?;
+            if successor.transfer == TransferMode::Swap {
+                let standbys = session.rows(SYNC_STANDBYS_SQL).await.map_err(|error| error.message)?;
+                if standbys.is_empty() {
+                    return Err("no standby is in sync to preserve the data if pg_upgrade fails while swapping files; check \
+                        `pgctl list`, or run `pgctl upgrade abort` and start again with --pg-upgrade=link".to_owned());
+                }
+            }
+            session.rows("CHECKPOINT").await.map_err(|error| error.message)
+        };
+        match ready.await {
+            Ok(_) => self
+                .begin_switch(UpgradePhase::Stopping, self.server.tcp_backends())
+                .await
+                .map(drop),
+            Err(why) => {
+                self.set_status(&format!("could not start the cutover: {why}"), true, None)
+                    .await;
+                Ok(())
+            }
+        }
+    }
+
+    /// `pg_upgrade` keeps the state of subscriptions only from PostgreSQL 17 on.
+    async fn subscriptions_that_stop(&self) -> Result<Vec<Difference>, String> {
+        let sql = "SELECT format('subscription:%s:%s', datname, subname) FROM pg_catalog.pg_subscription \
+                   JOIN pg_catalog.pg_database d ON d.oid = subdbid \
+                   WHERE current_setting('server_version_num')::int < 170000";
+        let rows = self
+            .local_session()
+            .await?
+            .rows(sql)
+            .await
+            .map_err(|error| error.message)?;
+        let detail = "is disabled by pg_upgrade, and loses its position and its list of tables";
+        Ok(rows
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|name| Difference::new(name, detail))
+            .collect())
+    }
+
+    /// Whether a standby has the shutdown checkpoint. One that was in sync can lose its connection during the shutdown.
+    async fn is_replicated(&self) -> bool {
+        let me = self.upgrades.consensus.node_id();
+        let replicated = async {
+            loop {
+                let view = (self.upgrades.reports)();
+                let servers = || {
+                    view.reports
+                        .values()
+                        .filter_map(|(_, it)| Some((it.node, it.pg.as_ref()?)))
+                };
+                let local_control = servers()
+                    .find(|(node, _)| *node == me)
+                    .and_then(|(_, pg)| pg.control);
+                if let Some(local_control) = local_control.filter(|local_control| local_control.state == ControlState::ShutDown)
+                    && servers().any(|(node, pg)| node != me && has_checkpoint_of(pg, &local_control))
+                {
+                    return;
+                }
+                tokio::time::sleep(REPORT_POLL).await;
+            }
+        };
+        tokio::time::timeout(REPORT_TIMEOUT, replicated).await.is_ok()
+    }
+
+    /// Runs `pg_upgrade`, and reverts to the old version if it fails. Writes are unavailable until then.
+    pub(super) async fn convert(&self) -> Result<(), String> {
+        let successor = self.successor().await?;
+        let done = match successor.progress() {
+            ConversionProgress::Converted => Ok(()),
+            ConversionProgress::Initialized if successor.transfer == TransferMode::Swap && !self.is_replicated().await => {
+                Err("no standby has received the last WAL, so a failed swap could lose commits".to_owned())
+            }
+            ConversionProgress::Initialized => {
+                let converted = self.server.convert(&successor).await;
+                converted.map_err(|error| error.to_string())
+            }
+            ConversionProgress::NotStarted | ConversionProgress::Installed => {
+                Err("the agent exited while pg_upgrade was running".to_owned())
+            }
+        };
+        let Err(why) = done else {
+            return self.advance_to(UpgradePhase::Switched).await;
+        };
+        tracing::warn!(why, "cutover failed; returning to the old version");
+        self.set_status(
+            &format!("cutover failed and was reverted to the old version: {why}"),
+            false,
+            None,
+        )
+        .await;
+        let cleared = self.server.clear_successor(&successor).await;
+        cleared.map_err(|error| error.to_string())?;
+        self.advance_to(UpgradePhase::Building).await
+    }
+
+    /// Hands the converted data directory to the new agent, and finishes the conversion once the new server accepts
+    /// writes. Returns true when all of that is done.
+    pub(super) async fn activate_new_cluster(&self) -> Result<bool, String> {
+        let successor = self.successor().await?;
+        match successor.progress() {
+            ConversionProgress::Converted => {
+                let result = self.server.install_successor(&successor);
+                return result.map(|()| false).map_err(|error| error.to_string());
+            }
+            ConversionProgress::Installed => {}
+            ConversionProgress::NotStarted | ConversionProgress::Initialized => {
+                return Err("the new version's data directory is missing on this node".to_owned());
+            }
+        }
+        if self.upgrades.has_finished_conversion(self.upgrade) {
+            self.release_poolers(self.upgrade);
+            return Ok(true);
+        }
+        let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+        let primary = cluster.members.iter().find(|member| member.holder);
+        let Some(primary) = primary.filter(|member| member.gate_open == Some(true)) else {
+            return Ok(false);
+        };
+        self.release_poolers(self.upgrade);
+        if self.upgrade.pause_ms.is_none()
+            && let Some(since) = self.upgrade.stopped_at
+        {
+            self.set_status("", false, Some(stamp().0.saturating_sub(since.0)))
+                .await;
+        }
+        let port = self.upgrades.file.socket(self.upgrade).map(|(_, port)| port);
+        if let Some(port) = port.filter(|_| primary.name == self.state.name_of(self.upgrades.consensus.node_id()))
+        {
+            let finished = self.server.finish_successor(&successor, port).await;
+            finished.map_err(|error| {
+                format!(
+                    "the new version is serving clients, but its planner statistics are incomplete: {error}"
+                )
+            })?;
+        }
+        let written = agent_ports::durable::replace(&successor.state_dir.join(DONE_FILE), b"");
+        written.map(|()| true).map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,156 @@
+//! Compares the settings and authentication files of the two servers on one node.
+
+use super::Difference;
+use crate::upgrade::primary::{query_without_timeout, query_pairs};
+use agent_core::cluster::ARCHIVE_PARAMETERS;
+use agent_core::redact;
+use agent_postgres::{PREVIEW_MARK, Session};
+use std::collections::BTreeMap;
+
+/// Parameters that are not compared. The agents set them according to a server's location and role, or raise them for
+/// logical replication.
+const MANAGED_PARAMETERS: [&str; 30] = [
+    "allow_alter_system",
+    "cluster_name",
+    "config_file",
+    "data_directory",
+    "external_pid_file",
+    "hot_standby_feedback",
+    "max_active_replication_origins",
+    "max_locks_per_transaction",
+    "max_logical_replication_workers",
+    "max_replication_slots",
+    "max_slot_wal_keep_size",
+    "max_wal_senders",
+    "max_worker_processes",
+    "pgctl.clients",
+    "pgctl.standby_cluster",
+    "port",
+    "primary_conninfo",
+    "primary_slot_name",
+    "recovery_min_apply_delay",
+    "reserved_connections",
+    "restart_after_crash",
+    "restore_command",
+    "sync_replication_slots",
+    "synchronized_standby_slots",
+    "synchronous_standby_names",
+    "wal_level",
+    "wal_log_hints",
+    "wal_receiver_timeout",
+    "wal_recycle",
+    "wal_retrieve_retry_interval",
+];
+
+/// Selects the last configured value of each parameter. Paths next to the data directory and the archive helper's
+/// socket differ by design, so they are normalized.
+const SETTINGS: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
+    CASE WHEN name = 'archive_command' AND setting LIKE '%pgctl-wal%' THEN 'pgctl-wal' \
+    WHEN starts_with(setting, own || '/') THEN substr(setting, length(own) + 2) \
+    WHEN starts_with(setting, own || '.') THEN '$PGDATA' || substr(setting, length(own) + 1) ELSE setting END \
+    FROM pg_file_settings, current_setting('data_directory') own WHERE name IS NOT NULL ORDER BY lower(name), seqno DESC";
+const PARAMETERS: &str = "SELECT lower(name), pending_restart FROM pg_settings";
+
+/// Returns a query for the entries of the file that `setting` names, without comments and extra whitespace.
+fn entries_query(setting: &str) -> String {
+    format!(
+        "SELECT regexp_replace(trim(line), '\\s+', ' ', 'g') FROM regexp_split_to_table(\
+         encode(pg_read_binary_file(current_setting('{setting}')), 'escape'), '\\n') line WHERE line !~ '^\\s*(#|$)' \
+         AND line NOT LIKE '%{PREVIEW_MARK}'"
+    )
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ConfigComparison {
+    pub differences: Vec<Difference>,
+    /// Settings that the other version does not have.
+    pub unknown: Vec<String>,
+}
+
+pub(super) async fn compare(from: &Session, to: &Session) -> Result<ConfigComparison, String> {
+    let (source, target) = tokio::try_join!(query_pairs(from, SETTINGS), query_pairs(to, SETTINGS))?;
+    let mut compared = compare_settings(&source, &target, &query_pairs(to, PARAMETERS).await?);
+    for (setting, file) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {
+        let sql = entries_query(setting);
+        if query_without_timeout(from, &sql).await? != query_without_timeout(to, &sql).await? {
+            let difference = Difference::new(format!("file:{file}"), "has different entries");
+            compared.differences.push(difference);
+        }
+    }
+    let rejected = "SELECT error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL LIMIT 1";
+    for error in query_without_timeout(to, rejected).await?.into_iter().flatten().flatten() {
+        let detail = format!("is rejected by the other version: {error}");
+        compared
+            .differences
+            .push(Difference::new("file:pg_hba.conf", detail));
+    }
+    Ok(compared)
+}
+
+/// Compares the configured values. `parameters` maps each parameter that the target knows to its `pending_restart`
+/// flag.
+fn compare_settings(
+    source: &BTreeMap<String, String>,
+    target: &BTreeMap<String, String>,
+    parameters: &BTreeMap<String, String>,
+) -> ConfigComparison {
+    let mut compared = ConfigComparison::default();
+    for (name, value) in source
+        .iter()
+        .filter(|(name, _)| !MANAGED_PARAMETERS.contains(&name.as_str()))
+    {
+        let detail = match (target.get(name), parameters.get(name).map(String::as_str)) {
+            (_, None) if !name.contains('.') => {
+                compared.unknown.push(name.clone());
+                continue;
+            }
+            (Some(other), Some("t")) if other == value => "needs a restart of the other cluster".to_owned(),
+            (Some(other), _) if other == value => continue,
+            (None, _)
+                if ARCHIVE_PARAMETERS.contains(&name.as_str()) && (value.is_empty() || value == "off") =>
+            {
+                continue;
+            }
+            (None, _) if ARCHIVE_PARAMETERS.contains(&name.as_str()) => {
+                "is not copied, because each cluster needs its own archive".to_owned()
+            }
+            (Some(_), _) if ARCHIVE_PARAMETERS.contains(&name.as_str()) => continue,
+            (None, _) => "is not set on the other cluster".to_owned(),
+            (Some(other), _) => format!("is \"{}\" on the other cluster", redact::setting(name, other)),
+        };
+        compared
+            .differences
+            .push(Difference::new(format!("setting:{name}"), detail));
+    }
+    compared
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_must_be_in_effect_unless_the_other_version_lacks_it() {
+        let map = |text: &str| -> BTreeMap<String, String> {
+            let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
+            pairs
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect()
+        };
+        let compared = compare_settings(
+            &map(
+                "work_mem=7MB timezone=UTC port=1 shared_buffers=1GB removed=1 app.mode=a archive_mode=on archive_command=old",
+            ),
+            &map("work_mem=4MB timezone=UTC port=2 shared_buffers=1GB io_method=sync archive_command=new"),
+            &map(
+                "work_mem=f timezone=f port=f shared_buffers=t io_method=f archive_mode=f archive_command=f",
+            ),
+        );
+        let names: Vec<_> = compared.differences.iter().map(|it| it.name.as_str()).collect();
+        assert_eq!(
+            names.join(" "),
+            "setting:app.mode setting:archive_mode setting:shared_buffers setting:work_mem"
+        );
+        assert_eq!(compared.unknown, ["removed"]);
+    }
+}

@@ -1,0 +1,278 @@
+//! Tests which results the archive may cache between requests, and which files it serves.
+
+use crate::server::{MIB, WalOnlySource, TIMEOUT, TestNode, SYSTEM, content, name, fast_tempdir};
+use agent_archive::ArchiveView;
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
+use repository::{IncarnationKey, Repository, RepositoryConfig, S3, WalSource, WalFileContent};
+use std::net::{Ipv4Addr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+pub fn node() -> (TempDir, TestNode) {
+    let dir = fast_tempdir();
+    let node = TestNode {
+        dir: dir.path().to_owned(),
+    };
+    node.create_dirs();
+    (dir, node)
+}
+
+pub fn primary_view() -> ArchiveView {
+    ArchiveView {
+        is_holder: true,
+        cluster_id: "c".to_owned(),
+        ..ArchiveView::default()
+    }
+}
+
+pub fn block_on<T>(work: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("a runtime").block_on(work)
+}
+
+/// Stores a segment in every repository, as another node would.
+pub fn put(node: &TestNode, number: u64) {
+    block_on(async {
+        for config in node.repositories() {
+            let repository = Repository::open(&config).await.expect("opens");
+            let file = WalFileContent::check(name(number), SYSTEM, content(number, 0)).expect("a segment");
+            let source = WalSource {
+                incarnation: IncarnationKey::new("alone", SYSTEM),
+                node: "n2".to_owned(),
+                epoch: 1,
+                now: String::new(),
+                diverged: false,
+            };
+            let archiver = repository.with_wal_data_key(&source.incarnation).await.expect("has the key");
+            archiver.put_wal(&file, &source).await.expect("is put");
+        }
+    });
+}
+
+pub fn is_archived(node: &TestNode, number: u64) -> bool {
+    block_on(async {
+        let repository = Repository::open(&node.repositories()[1]).await.expect("opens");
+        let fetched = repository
+            .get_wal(&IncarnationKey::new("alone", SYSTEM), name(number))
+            .await;
+        fetched.is_ok()
+    })
+}
+
+pub fn wait_for(what: &str, condition: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !condition() {
+        assert!(begun.elapsed() < TIMEOUT, "{what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn archive_ahead_result_is_invalid_after_file_changes() {
+    let (_dir, node) = node();
+    node.write(1, &content(1, 0));
+    node.write(2, &content(2, 0));
+    // Segment 3 is not valid WAL yet.
+    node.write(3, &vec![0; 1 << 20]);
+    let _archive = node.start(node.repositories(), Arc::default(), primary_view);
+    node.wait_for_socket();
+    assert_eq!(node.push(1), "ok\n");
+    wait_for("the next one is archived ahead", || is_archived(&node, 2));
+    // The file has different content by the time the server pushes it.
+    node.write(2, &content(2, 9));
+    let reply = node.push(2);
+    assert!(
+        reply.contains("different content"),
+        "an old answer for a new file: {reply}"
+    );
+    node.write(2, &content(2, 0));
+    assert_eq!(node.push(2), "ok\n");
+    assert_ne!(node.push(3), "ok\n", "an empty file");
+    // The earlier failure must not be cached.
+    node.write(3, &content(3, 0));
+    assert_eq!(node.push(3), "ok\n");
+}
+
+#[test]
+fn misses_are_not_cached() {
+    let (_dir, node) = node();
+    node.write(1, &content(1, 0));
+    let view = || ArchiveView {
+        is_holder: true,
+        follows: true,
+        cluster_id: "c".to_owned(),
+        timeline: TimelineId(2),
+        epoch: 4,
+        ..ArchiveView::default()
+    };
+    let _archive = node.start(node.repositories(), Arc::default(), view);
+    node.wait_for_socket();
+    // The first push initializes the repositories.
+    wait_for("it archives", || node.push(1) == "ok\n");
+    let get = |number| node.request(&format!("get {}", name(number)));
+    for number in 5..8 {
+        assert_eq!(
+            get(number),
+            b"absent\n",
+            "both repositories answer, and have none"
+        );
+        put(&node, number);
+        let expected = [format!("content {MIB}\n").as_bytes(), &content(number, 0)].concat();
+        assert!(get(number) == expected, "a miss was remembered");
+    }
+}
+
+#[test]
+fn timeline_existence_follows_cluster_state() {
+    let (_dir, node) = node();
+    let view = || ArchiveView {
+        is_holder: true,
+        follows: true,
+        cluster_id: "c".to_owned(),
+        timeline: TimelineId(3),
+        ..ArchiveView::default()
+    };
+    let _archive = node.start(node.repositories(), Arc::default(), view);
+    node.wait_for_socket();
+    let follow = |timeline: u32| {
+        let answer = node.request(&format!("follow {timeline:08X}.history"));
+        String::from_utf8_lossy(&answer).into_owned()
+    };
+    // A server treats the first absent timeline number as unused.
+    assert_ne!(follow(3), "absent\n", "it was reserved, wherever its history is");
+    assert_eq!(follow(4), "absent\n", "nobody has it");
+    let text = "1\t0/500000\tbefore\n2\t0/600000\tbefore\n";
+    std::fs::write(node.wal().join("00000003.history"), text).expect("written");
+    assert_eq!(follow(3), format!("content {}\n{text}", text.len()));
+}
+
+#[test]
+fn serves_placeholders_for_unused_timelines() {
+    let (_dir, node) = node();
+    // Timeline 9 was reserved for a grant without a promotion. The numbers in between were never reserved.
+    let view = || ArchiveView {
+        is_holder: true,
+        follows: true,
+        cluster_id: "c".to_owned(),
+        timeline: TimelineId(13),
+        grants: [5, 9, 13].map(|granted| (TimelineId(granted), Lsn(0))).into(),
+        ..ArchiveView::default()
+    };
+    let _archive = node.start(node.repositories(), Arc::default(), view);
+    node.wait_for_socket();
+    let follow = |timeline: u32| {
+        let answer = node.request(&format!("follow {timeline:08X}.history"));
+        String::from_utf8_lossy(&answer).into_owned()
+    };
+    assert!(
+        !follow(6).starts_with("content"),
+        "it would take 6 for the last one"
+    );
+
+    let newest = node.wal().join("0000000D.history");
+    let text = "1\t0/500000\tbefore\n5\t0/600000\tbefore\n";
+    std::fs::write(&newest, text).expect("written");
+    std::fs::write(node.wal().join("archive_status/0000000D.history.ready"), "").expect("written");
+    wait_for("it archives", || {
+        node.request("push pg_wal/0000000D.history") == b"ok\n"
+    });
+    std::fs::remove_file(&newest).expect("removed");
+    for number in 6..13 {
+        let placeholder = format!(
+            "content {}\n{}",
+            TimelineHistory::PLACEHOLDER.len(),
+            TimelineHistory::PLACEHOLDER
+        );
+        wait_for("there is more after that number", || follow(number) == placeholder);
+    }
+    assert_eq!(follow(13), format!("content {}\n{text}", text.len()));
+    assert_eq!(follow(14), "absent\n");
+}
+
+#[test]
+fn wal_beyond_fork_is_neither_archived_nor_served() {
+    let (_dir, node) = node();
+    let view = || ArchiveView {
+        is_holder: true,
+        follows: true,
+        cluster_id: "c".to_owned(),
+        timeline: TimelineId(2),
+        grants: vec![(TimelineId(1), Lsn(0)), (TimelineId(2), Lsn(5 * MIB))],
+        ..ArchiveView::default()
+    };
+    // The second timeline began in segment 5.
+    let text = format!("1\t{}\tbefore\n", Lsn(5 * MIB + 100));
+    let _archive = node.start(node.repositories(), Arc::default(), view);
+    node.wait_for_socket();
+    for number in [4, 6] {
+        node.write(number, &content(number, 0));
+    }
+    wait_for("the old part of the line is archived", || node.push(4) == "ok\n");
+    let early = node.push(6);
+    assert!(early.contains("later timeline is reserved"), "{early}");
+    std::fs::write(node.wal().join("00000002.history"), text).expect("written");
+    std::fs::write(node.wal().join("archive_status/00000002.history.ready"), "").expect("written");
+    let history = node.request("push pg_wal/00000002.history");
+    assert_eq!(history, b"ok\n");
+    wait_for("it is put apart", || node.push(6) == "ok\n");
+    assert!(!is_archived(&node, 6), "it pollutes the line");
+    // The segment is not served even if an older version has archived it.
+    put(&node, 6);
+    assert!(node.request(&format!("get {}", name(4))).starts_with(b"content "));
+    assert_eq!(node.request(&format!("get {}", name(6))), b"absent\n");
+}
+
+/// A repository whose store accepts connections and never responds.
+fn unresponsive_store() -> (TcpListener, RepositoryConfig) {
+    let hung = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
+    let mut far = RepositoryConfig::directory("far", "/");
+    far.path = None;
+    far.s3 = Some(S3 {
+        bucket: "b".to_owned(),
+        prefix: String::new(),
+        region: Some("us-east-1".to_owned()),
+        endpoint: Some(format!("http://{}", hung.local_addr().expect("a port"))),
+        access_key_id: Some("test".to_owned()),
+        secret_access_key: Some("test".into()),
+    });
+    (hung, far)
+}
+
+/// A standby cannot be promoted while its `restore_command` runs.
+#[test]
+fn a_standby_does_not_wait_for_an_unresponsive_store() {
+    let (_dir, node) = node();
+    let (_hung, far) = unresponsive_store();
+    let view = || ArchiveView {
+        follows: true,
+        timeline: TimelineId(2),
+        ..primary_view()
+    };
+    let _archive = node.start(vec![far], Arc::default(), view);
+    node.wait_for_socket();
+    for file in [name(5).to_string(), "00000002.history".to_owned()] {
+        wait_for("no fetch was started", || {
+            let answer = node.request(&format!("follow {file}"));
+            let answer = String::from_utf8_lossy(&answer);
+            // A request that waited for the store would report a timeout instead.
+            let fetching = answer.contains("in progress");
+            assert!(fetching || answer.contains("streaming"), "{file}: {answer}");
+            fetching
+        });
+    }
+}
+
+#[test]
+fn shutdown_does_not_wait_for_unresponsive_store() {
+    let (_dir, node) = node();
+    let (_hung, far) = unresponsive_store();
+    let source = Arc::new(WalOnlySource::default());
+    source.shutting_down.store(true, Ordering::Relaxed);
+    let _archive = node.start(vec![far], source, primary_view);
+    node.wait_for_socket();
+    node.write(1, &content(1, 0));
+    let reply = node.push(1);
+    assert!(reply.contains("server shutdown"), "it was waited for: {reply}");
+}

@@ -1,0 +1,146 @@
+//! Tests kernel lease setup, from the configured policy to the filter's worker thread.
+
+use crate::network::{Client, echo, from_now, attach_test_filter, in_network_namespace, table_id};
+use crate::{assert_open, assert_closed, error_kind};
+use agent::config::FencePolicy;
+use agent::lease::clock;
+use agent_core::ids::Epoch;
+use agent_core::view::FenceLayerState;
+use agent_fencing::kernel_lease::{KernelLease, KernelLeaseError, KernelLeaseSetup, FilterStatus, FilterState, probe};
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::process::Command;
+
+fn started(server: SocketAddr) -> KernelLease {
+    let leasing = KernelLeaseSetup::start(FencePolicy::Required, table_id(server), clock::read);
+    let leasing = leasing.expect("nf_tables in a namespace of its own");
+    leasing.handle().expect("required, so it is on").clone()
+}
+
+fn request_state(lease: &KernelLease, epoch: u64, desired: FilterState) -> FilterStatus {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .expect("a runtime");
+    runtime.block_on(lease.wait_until_applied(lease.request_state(Epoch(epoch), desired)))
+}
+
+#[test]
+fn worker_applies_requested_states() {
+    in_network_namespace("the_thread_carries_out", || {
+        let server = echo("127.0.0.1:0");
+        let lease = started(server);
+        assert_eq!(lease.status().state, FilterState::Unarmed);
+        assert_open(server);
+
+        let until = FilterState::OpenUntil(from_now(60_000));
+        let status = request_state(&lease, 1, until);
+        assert_eq!(
+            (status.state, status.last_error, status.renewals),
+            (until, None, 1)
+        );
+        let mut client = Client::connect(server).expect("open");
+
+        assert_eq!(request_state(&lease, 1, FilterState::Closed).state, FilterState::Closed);
+        assert_eq!(error_kind(client.round_trip("over")), ErrorKind::ConnectionReset);
+        assert_closed(server);
+
+        // A renewal that misses its own deadline is abandoned, and the caller does not wait forever.
+        let late = request_state(&lease, 1, FilterState::OpenUntil(from_now(0)));
+        assert_eq!(
+            (late.state, late.last_error),
+            (FilterState::Closed, Some(KernelLeaseError::TooLate))
+        );
+        assert_closed(server);
+
+        assert_eq!(request_state(&lease, 1, FilterState::Unarmed).last_error, None);
+        assert_open(server);
+
+        // After a new grant, a repeated receipt of the previous epoch must not disarm the new primary's filter.
+        assert_eq!(request_state(&lease, 2, FilterState::Closed).state, FilterState::Closed);
+        assert_eq!(request_state(&lease, 1, FilterState::Unarmed).state, FilterState::Closed);
+        assert_closed(server);
+    });
+}
+
+#[test]
+fn policy_off_removes_leftover_filter() {
+    in_network_namespace("switched_off", || {
+        let server = echo("127.0.0.1:0");
+        attach_test_filter(server).close().expect("shut");
+        assert_closed(server);
+        let leasing = KernelLeaseSetup::start(FencePolicy::Off, table_id(server), clock::read).expect("off");
+        assert!(leasing.handle().is_none());
+        assert_eq!(leasing.report().state, FenceLayerState::Off);
+        assert_open(server);
+    });
+}
+
+#[test]
+fn probe_leaves_no_table_and_blocks_nothing() {
+    in_network_namespace("a_trial", || {
+        let server = echo("127.0.0.1:0");
+        let mut client = Client::connect(server).expect("no gate at all");
+        probe(&table_id(server), Box::new(clock::read)).expect("nf_tables in a namespace of its own");
+        assert_eq!(client.round_trip("one").expect("an answer"), "one");
+        let tables = Command::new("nft")
+            .args(["list", "tables"])
+            .output()
+            .expect("nft");
+        assert_eq!(String::from_utf8_lossy(&tables.stdout), "");
+    });
+}
+
+#[test]
+#[ignore = "a process that another test starts"]
+fn process_without_the_capability() {
+    let server = SocketAddr::from(([127, 0, 0, 1], 5432));
+    let start = |policy| KernelLeaseSetup::start(policy, table_id(server), clock::read);
+    let automatic = start(FencePolicy::Automatic).expect("it does without");
+    assert!(
+        matches!(automatic, KernelLeaseSetup::Missing(KernelLeaseError::NotPermitted)),
+        "{:?}",
+        automatic.report()
+    );
+    assert_eq!(automatic.report().state, FenceLayerState::Missing);
+    let required = start(FencePolicy::Required).err().expect("it must not start");
+    assert!(required.to_string().contains("CAP_NET_ADMIN"), "{required}");
+    assert!(matches!(start(FencePolicy::Off), Ok(KernelLeaseSetup::Off)));
+}
+
+#[test]
+fn missing_capability_fails_only_if_required() {
+    in_network_namespace("without_the_capability", || {
+        let output = Command::new("setpriv")
+            .args(["--bounding-set", "-net_admin", "--"])
+            .arg(std::env::current_exe().expect("this test's program"))
+            .args([
+                "--exact",
+                "setting_up::process_without_the_capability",
+                "--ignored",
+            ])
+            .output()
+            .expect("setpriv of util-linux");
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && text.contains("1 passed"), "{text}");
+    });
+}
+
+#[test]
+fn an_exiting_agent_leaves_only_an_armed_table() {
+    in_network_namespace("an_exiting_agent", || {
+        let server = echo("127.0.0.1:0");
+        let lease = started(server);
+        let has_table = || {
+            let tables = Command::new("nft").args(["list", "tables"]).output();
+            !tables.expect("nft").stdout.is_empty()
+        };
+        assert!(has_table());
+        lease.prepare_for_exit();
+        request_state(&lease, 0, FilterState::Unarmed);
+        assert!(!has_table());
+
+        assert_eq!(request_state(&lease, 1, FilterState::Closed).last_error, None);
+        assert!(has_table());
+        assert_closed(server);
+    });
+}

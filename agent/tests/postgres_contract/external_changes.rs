@@ -1,0 +1,193 @@
+//! Tests changes that administrators make to the server outside of the agent.
+
+use crate::fixture::{Node, TIMEOUT, conf, credentials, on_each_version};
+use agent_core::ids::Epoch;
+use agent_core::view::{PgObservation, Server};
+use agent_postgres::{Instance, ServerConf, StopMode};
+use std::time::Instant;
+
+/// Opens the node as a restarted agent would, without any knowledge of the server.
+fn restarted_agent(node: &Node) -> Instance {
+    Instance::open(node.config.clone(), credentials()).unwrap()
+}
+
+async fn until_up(pg: &Instance, conf: &ServerConf) -> PgObservation {
+    let started = Instant::now();
+    loop {
+        let observation = pg.observe().await;
+        match observation.server {
+            Server::Primary(_) | Server::Standby(_) => return observation,
+            // Like the driver, restart a server that has exited.
+            Server::Down => drop(pg.start(conf).await),
+            _ => {}
+        }
+        assert!(started.elapsed() < TIMEOUT, "it never comes up: {observation:#?}");
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+}
+
+async fn value(pg: &Instance, sql: &str) -> String {
+    let rows = pg.run_sql(sql).await.unwrap();
+    rows[0][0].clone().unwrap_or_default()
+}
+
+#[test]
+fn invalid_settings_do_not_block_valid_ones() {
+    on_each_version(|fixture| async move {
+        let mut node = fixture.primary("n1", 2).await;
+        for (name, value) in [
+            ("wrok_mem", "4MB"),
+            ("log_statement", "everything"),
+            ("work_mem", "5MB"),
+        ] {
+            node.config.parameters.insert(name.to_owned(), value.to_owned());
+        }
+        node.config.hba = vec![
+            "hots all all all trust".to_owned(),
+            "host all all 127.0.0.0/8 trust".to_owned(),
+            // The server only warns about this line while `ssl` is off.
+            "hostssl all all 10.0.0.0/8 scram-sha-256".to_owned(),
+        ];
+        // Add an administrator's misspelled setting, below a comment that is not UTF-8.
+        let main = node.config.data_dir.join("postgresql.conf");
+        let mut text = std::fs::read(&main).unwrap();
+        text.splice(
+            0..0,
+            b"# gr\xf6\xdfer\nmaintenence_work_mem = 9MB\n".iter().copied(),
+        );
+        std::fs::write(&main, text).unwrap();
+
+        let agent = restarted_agent(&node);
+        agent.adopt().await.expect("the running server");
+        let set = ServerConf {
+            synchronous_standby_names: "ANY 1 (a, b)".to_owned(),
+            ..conf(None)
+        };
+        agent.reconfigure(&set).await.unwrap();
+        assert_eq!(
+            value(&agent, "SHOW synchronous_standby_names").await,
+            "ANY 1 (a, b)"
+        );
+        assert_eq!(value(&agent, "SHOW work_mem").await, "5MB");
+        let refused = "SELECT count(*) FROM pg_hba_file_rules WHERE type IS NULL";
+        let kept = "SELECT count(*) FROM pg_hba_file_rules WHERE type = 'hostssl'";
+        assert_eq!(value(&agent, refused).await, "0");
+        assert_eq!(value(&agent, kept).await, "1");
+        let messages = agent.observe().await.without_effect.join("\n");
+        for (what, why) in [
+            ("wrok_mem", "did you mean work_mem?"),
+            ("hots all all all trust", "invalid connection type"),
+            ("maintenence_work_mem = 9MB", "unrecognized"),
+        ] {
+            let mut lines = messages.lines();
+            assert!(
+                lines.any(|line| line.contains(what) && line.contains(why)),
+                "{what}: {messages}"
+            );
+        }
+
+        // An invalid value or `pg_hba.conf` entry would keep the server from starting.
+        agent.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        agent.wait_exit(TIMEOUT).await.unwrap();
+        let agent = restarted_agent(&node);
+        let messages = until_up(&agent, &conf(None)).await.without_effect.join("\n");
+        assert_eq!(value(&agent, "SHOW work_mem").await, "5MB");
+        assert!(
+            messages.contains("log_statement") && messages.contains("hots all"),
+            "{messages}"
+        );
+        assert_eq!(value(&agent, kept).await, "1");
+    });
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "an independent client")]
+fn role_and_database_settings_do_not_affect_agent() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
+        for sql in [
+            "CREATE ROLE app",
+            "ALTER ROLE postgres SET role = 'app'",
+            "ALTER ROLE ALL SET default_transaction_read_only = on",
+            "ALTER ROLE ALL SET default_transaction_isolation = 'serializable'",
+            "ALTER ROLE ALL SET statement_timeout = '1ms'",
+            "ALTER ROLE ALL SET session_preload_libraries = 'nothing-of-that-name'",
+            "ALTER DATABASE postgres SET search_path = 'nowhere'",
+        ] {
+            node.pg.run_sql(sql).await.unwrap();
+        }
+        let agent = restarted_agent(&node);
+        agent.adopt().await.expect("the running server");
+        let observation = until_up(&agent, &conf(None)).await;
+        assert!(matches!(observation.server, Server::Primary(view) if !view.read_only));
+        agent.write_epoch_row(Epoch(3), TIMEOUT).await.unwrap();
+
+        // An administrator renames the `postgres` database.
+        node.pg.run_sql("CREATE DATABASE other").await.unwrap();
+        let mut libpq = tokio_postgres::Config::new();
+        libpq
+            .host_path(&node.config.socket_dir)
+            .port(node.config.port)
+            .user("postgres")
+            .dbname("other")
+            .options("-c role=none -c statement_timeout=0 -c session_preload_libraries= -c default_transaction_read_only=off");
+        let (admin, connection) = libpq.connect(tokio_postgres::NoTls).await.unwrap();
+        tokio::spawn(connection);
+        let rename = "ALTER DATABASE postgres RENAME TO prod";
+        let others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'postgres'";
+        admin.simple_query(others).await.unwrap();
+        while let Err(error) = admin.simple_query(rename).await {
+            assert!(error.to_string().contains("db error"), "{error}");
+            admin.simple_query(others).await.unwrap();
+        }
+        let agent = restarted_agent(&node);
+        agent.adopt().await.expect("the running server");
+        until_up(&agent, &conf(None)).await;
+        agent.write_epoch_row(Epoch(4), TIMEOUT).await.unwrap();
+        assert_eq!(value(&agent, "SELECT current_database()").await, "prod");
+        assert_eq!(value(&agent, "SELECT last_value FROM pgctl.epoch").await, "4");
+    });
+}
+
+#[test]
+fn former_standbys_slot_releases_its_xmin() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let mut config = fixture.config("n2");
+        config
+            .parameters
+            .insert("hot_standby_feedback".to_owned(), "on".to_owned());
+        let standby = Node::open(config);
+        let slots = [("pgctl_n2".to_owned(), None)].into();
+        primary.pg.ensure_slots(&slots).await.unwrap();
+        standby
+            .pg
+            .base_backup(&primary.upstream("copy"), |_, _| {})
+            .await
+            .unwrap();
+        let following = ServerConf {
+            slot: Some("pgctl_n2".to_owned()),
+            ..conf(Some(primary.upstream("n2")))
+        };
+        standby.pg.start(&following).await.unwrap();
+        standby.until_streaming().await;
+        let held = "SELECT count(*) FROM pg_replication_slots WHERE xmin IS NOT NULL";
+        let started = Instant::now();
+        while primary.value(held).await != "1" {
+            assert!(started.elapsed() < TIMEOUT, "no feedback ever came");
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+        standby.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        // The primary restarts as a standby, with no standbys of its own.
+        primary.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        primary.pg.wait_exit(TIMEOUT).await.unwrap();
+        primary.pg.start(&conf(None)).await.unwrap();
+        primary.until_standby(|_| true).await;
+        assert_eq!(primary.value(held).await, "1");
+        let kept = "SELECT restart_lsn FROM pg_replication_slots";
+        let before = primary.value(kept).await;
+        primary.pg.ensure_slots(&slots).await.unwrap();
+        assert_eq!(primary.value(held).await, "0");
+        assert_eq!(primary.value(kept).await, before, "the WAL is kept as before");
+    });
+}

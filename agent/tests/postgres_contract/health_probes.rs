@@ -1,0 +1,104 @@
+//! Tests the health probes, which distinguish a hung server from one that is busy, full or locked.
+
+use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
+use agent_core::view::Server;
+use agent_postgres::{ProbeOutcome, CommitProbe, SessionProbe, ServerConf};
+use std::time::Duration;
+
+/// A probe timeout that only a completely unresponsive server exceeds.
+const LONG: Duration = Duration::from_secs(30);
+/// The probe timeout for a stopped server.
+const SHORT: Duration = Duration::from_millis(300);
+
+fn signal(pid: i32, signal: nix::sys::signal::Signal) {
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal).unwrap();
+}
+
+fn postmaster(node: &Node) -> i32 {
+    node.pg.postmaster().borrow().expect("a server")
+}
+
+#[test]
+fn a_stopped_postmaster_serves_old_sessions_and_no_new_ones() {
+    on_each_version(|fixture| async move {
+        let node = fixture.node("n1");
+        let mut session_probe = SessionProbe::default();
+        assert_eq!(
+            session_probe.probe(&node.pg, LONG).await,
+            ProbeOutcome::NotApplicable,
+            "there is no server"
+        );
+        let node = fixture.primary("n2", 2).await;
+        let mut commit = CommitProbe::default();
+        assert_eq!(session_probe.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
+        let observed = session_probe.connections.expect("counted");
+        assert!(
+            observed.used >= 1 && observed.limit < 40 && !observed.are_exhausted(),
+            "{observed:?}"
+        );
+        assert_eq!(node.pg.probe_new_session(LONG).await, ProbeOutcome::Answered);
+        assert_eq!(commit.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
+        signal(postmaster(&node), nix::sys::signal::Signal::SIGSTOP);
+        assert!(matches!(node.pg.probe_new_session(SHORT).await, ProbeOutcome::NoResponse(_)));
+        assert_eq!(session_probe.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
+        assert_eq!(commit.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
+        signal(postmaster(&node), nix::sys::signal::Signal::SIGCONT);
+        assert_eq!(node.pg.probe_new_session(LONG).await, ProbeOutcome::Answered);
+    });
+}
+
+#[test]
+fn commit_probe_is_local_and_not_published() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
+        let released = "CREATE SCHEMA pgctl; CREATE TABLE pgctl.pulse (at timestamptz NOT NULL); \
+            CREATE TABLE pgctl.epochs (epoch bigint PRIMARY KEY, node text NOT NULL, at timestamptz NOT NULL); \
+            CREATE PUBLICATION everything FOR ALL TABLES";
+        node.pg.run_sql(released).await.unwrap();
+        let strict = ServerConf {
+            synchronous_standby_names: "ANY 1 (\"nobody\")".to_owned(),
+            ..conf(None)
+        };
+        node.pg.reconfigure(&strict).await.unwrap();
+        let mut commit = CommitProbe::default();
+        for _ in 0..3 {
+            assert_eq!(commit.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
+        }
+        let recent = "SELECT max(at) BETWEEN pg_postmaster_start_time() AND now() FROM pgctl.pulse";
+        assert_eq!(node.value(recent).await, "t");
+        assert_eq!(
+            node.value("SELECT string_agg(tablename, ',') FROM pg_publication_tables")
+                .await,
+            "t"
+        );
+    });
+}
+
+#[test]
+fn standby_passes_probes_without_committing() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
+        assert_eq!(
+            CommitProbe::default().probe(&standby.pg, LONG).await,
+            ProbeOutcome::NotApplicable
+        );
+        assert_eq!(SessionProbe::default().probe(&standby.pg, LONG).await, ProbeOutcome::Answered);
+        assert_eq!(standby.pg.probe_new_session(LONG).await, ProbeOutcome::Answered);
+    });
+}
+
+#[test]
+fn only_unexpected_exits_count_as_crashes() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
+        node.pg.killer().kill(TIMEOUT).unwrap();
+        node.until_down().await;
+        assert_eq!(node.pg.crashes(), 0, "we ended it ourselves");
+        node.pg.start(&conf(None)).await.unwrap();
+        node.until_standby(|_| true).await;
+        signal(postmaster(&node), nix::sys::signal::Signal::SIGKILL);
+        node.until("down", |observed| observed.server == Server::Down).await;
+        assert_eq!(node.pg.crashes(), 1);
+    });
+}

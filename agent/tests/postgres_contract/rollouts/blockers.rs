@@ -1,0 +1,67 @@
+//! Tests sessions that hold locks that a step needs.
+
+use super::crashing_agent::CrashPlan;
+use super::fixture::{RunOutcome, RolloutHarness};
+use crate::fixture::on_each_version;
+use agent_core::cluster::{CancelFilter, RolloutLimits, RolloutPhase};
+use futures::future::join;
+use std::time::{Duration, Instant};
+
+const READ: &str = "SELECT count(*) FROM orders";
+
+#[test]
+fn waiting_vacuum_full_does_not_block_readers() {
+    on_each_version(|fixture| async move {
+        let mut harness = RolloutHarness::new(&fixture).await;
+        harness.reset().await;
+        let steps = harness.plan("VACUUM FULL orders").await;
+        harness.start_rollout(&steps);
+        let observer = harness.observer();
+        let slow = observer.open_transaction("report", READ).await;
+        let reads = async {
+            let mut longest = Duration::ZERO;
+            for _ in 0..30 {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                let started = Instant::now();
+                observer.query(READ).await;
+                longest = longest.max(started.elapsed());
+            }
+            slow.rows("COMMIT").await.unwrap();
+            longest
+        };
+        let (outcome, longest) = join(harness.run_agent(&CrashPlan::none()), reads).await;
+        assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{}", harness.message());
+        assert!(longest < Duration::from_secs(1), "a reader waited {longest:?}");
+    });
+}
+
+#[test]
+fn cancels_only_configured_blockers() {
+    on_each_version(|fixture| async move {
+        let mut harness = RolloutHarness::new(&fixture).await;
+        harness.reset().await;
+        let steps = harness.plan("ALTER TABLE orders ADD COLUMN extra int").await;
+        let limits = RolloutLimits {
+            cancel_blockers_s: 1,
+            ..RolloutLimits::default()
+        };
+        let only = CancelFilter {
+            roles: vec!["reporting".to_owned()],
+            applications: vec!["metabase".to_owned()],
+        };
+        harness.start_rollout_with(&steps, limits, only);
+        let observer = harness.observer();
+        let named = observer.open_transaction("metabase", READ).await;
+        let other = observer.open_transaction("shop", READ).await;
+        let verify = async {
+            observer
+                .until("SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'metabase')")
+                .await;
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            other.rows("COMMIT").await.expect("the other session was not canceled");
+        };
+        let (outcome, ()) = join(harness.run_agent(&CrashPlan::none()), verify).await;
+        assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{}", harness.message());
+        assert!(named.rows("COMMIT").await.is_err(), "it was ended");
+    });
+}

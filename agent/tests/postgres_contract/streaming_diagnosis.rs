@@ -1,0 +1,281 @@
+//! Tests the diagnosis of why a standby does not stream, against real servers.
+
+use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
+use agent_core::ids::Epoch;
+use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis, UpstreamSlotState};
+use agent_core::pg::TimelineId;
+use agent_core::view::Server;
+use agent_postgres::{CommitProbe, ServerConf, StopMode};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+async fn wait_for_diagnosis(node: &Node, what: &str, condition: impl Fn(&StreamingDiagnosis) -> bool) -> StreamingDiagnosis {
+    let observation = node
+        .until(what, |observation| observation.not_streaming.as_ref().is_some_and(&condition))
+        .await;
+    observation.not_streaming.expect("it was just there")
+}
+
+fn refused_with(code: &str) -> impl Fn(&StreamingDiagnosis) -> bool {
+    move |found| matches!(&found.answer, Some(UpstreamAnswer::Refused { sqlstate, .. }) if sqlstate == code)
+}
+
+/// Terminates all WAL senders. Standbys reconnect immediately if they can.
+async fn disconnect_standbys(primary: &Node) {
+    let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
+    primary.pg.run_sql(end).await.unwrap();
+}
+
+fn segments(node: &Node) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(node.config.data_dir.join("pg_wal")).unwrap();
+    let mut all: Vec<PathBuf> = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.file_name().is_some_and(|name| name.len() == 24))
+        .collect();
+    all.sort();
+    all
+}
+
+async fn stop_server(node: &Node) {
+    node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+    node.pg.wait_exit(TIMEOUT).await.unwrap();
+}
+
+#[test]
+fn reports_rejected_login_by_sqlstate() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
+        assert_eq!(standby.pg.observe().await.not_streaming, None);
+        for (change, code) in [
+            ("PASSWORD 'another'", "28P01"),
+            ("NOREPLICATION", "42501"),
+            ("NOLOGIN", "28000"),
+        ] {
+            let change = format!("ALTER ROLE pgctl_replication {change}");
+            primary.pg.run_sql(&change).await.unwrap();
+            disconnect_standbys(&primary).await;
+            wait_for_diagnosis(&standby, code, refused_with(code)).await;
+            primary.pg.ensure_roles().await.unwrap();
+            standby
+                .until("it streams again", |observation| observation.not_streaming.is_none())
+                .await;
+        }
+    });
+}
+
+#[test]
+fn reports_missing_slot_and_wrong_upstream() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let other_cluster = fixture.primary("n9", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
+        let with_slot = |node: &Node| ServerConf {
+            slot: Some("pgctl_n2".to_owned()),
+            ..conf(Some(node.upstream("n2")))
+        };
+        standby.pg.reconfigure(&with_slot(&primary)).await.unwrap();
+        let found = wait_for_diagnosis(&standby, "a missing slot", |found| found.slot.is_some()).await;
+        assert_eq!(
+            (found.answer, found.slot),
+            (Some(UpstreamAnswer::Streams), Some(UpstreamSlotState::Missing))
+        );
+        let slots = [("pgctl_n2".to_owned(), None)].into();
+        primary.pg.ensure_slots(&slots).await.unwrap();
+        standby
+            .until("it streams again", |observation| observation.not_streaming.is_none())
+            .await;
+
+        standby.pg.reconfigure(&with_slot(&other_cluster)).await.unwrap();
+        let foreign = |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Foreign { .. }));
+        wait_for_diagnosis(&standby, "a stranger", foreign).await;
+
+        other_cluster.pg.killer().kill(TIMEOUT).unwrap();
+        let is_unreachable = |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Unreachable { .. }));
+        wait_for_diagnosis(&standby, "nobody", is_unreachable).await;
+    });
+}
+
+/// Starts a standby of `primary` with one additional setting.
+async fn copy_with(fixture: &Fixture, primary: &Node, name: &str, setting: (&str, &str)) -> Node {
+    let mut config = fixture.config(name);
+    config
+        .parameters
+        .insert(setting.0.to_owned(), setting.1.to_owned());
+    let node = Node::open(config);
+    let from = primary.upstream("copy");
+    node.pg.base_backup(&from, |_, _| {}).await.unwrap();
+    node.pg.start(&conf(Some(primary.upstream(name)))).await.unwrap();
+    node.until_streaming().await;
+    node
+}
+
+#[test]
+fn reports_delayed_and_paused_replay() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let delayed = copy_with(&fixture, &primary, "n2", ("recovery_min_apply_delay", "1h")).await;
+        let paused = fixture.standby_of(&primary, "n3").await;
+        paused.pg.run_sql("SELECT pg_wal_replay_pause()").await.unwrap();
+        primary
+            .pg
+            .run_sql("INSERT INTO public.t VALUES (1)")
+            .await
+            .unwrap();
+        let end = primary.pg.current_wal_flush().await.unwrap();
+        for node in [&delayed, &paused] {
+            node.until_standby(|view| view.position.lsn >= end).await;
+        }
+        disconnect_standbys(&primary).await;
+        for (node, event) in [(&delayed, "RecoveryApplyDelay"), (&paused, "RecoveryPause")] {
+            let waits = |found: &StreamingDiagnosis| found.replay_waits.as_deref() == Some(event);
+            wait_for_diagnosis(node, event, waits).await;
+        }
+        paused.pg.run_sql("SELECT pg_wal_replay_resume()").await.unwrap();
+        paused
+            .until_replayed(primary.until_primary(|_| true).await.position)
+            .await;
+    });
+}
+
+#[test]
+fn reports_low_limits_and_restart_fixes_them() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        if primary.pg.version_num() < 140_000 {
+            // Before version 14, the standby exits instead of pausing its replay.
+            return;
+        }
+        let standby = fixture.standby_of(&primary, "n2").await;
+        stop_server(&primary).await;
+        let mut config = primary.config.clone();
+        config
+            .parameters
+            .insert("max_connections".to_owned(), "77".to_owned());
+        drop(primary);
+        let primary = Node::open(config);
+        primary.pg.start(&conf(None)).await.unwrap();
+        primary.until_standby(|_| true).await;
+        primary.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
+        let found = wait_for_diagnosis(&standby, "too low", |found| !found.too_low.is_empty()).await;
+        assert_eq!(
+            found.too_low,
+            ["max_connections is 40 here and 77 on the primary"]
+        );
+        stop_server(&standby).await;
+        standby
+            .pg
+            .start(&conf(Some(primary.upstream("n2"))))
+            .await
+            .unwrap();
+        standby
+            .until_replayed(primary.until_primary(|_| true).await.position)
+            .await;
+        assert_eq!(standby.value("SHOW max_connections").await, "77");
+    });
+}
+
+/// Returns the commands for an archive in a directory. If `broken`, a fetch fails without saying whether the file
+/// exists.
+fn archive(dir: &Path, broken: bool) -> agent_ports::WalCommands {
+    let file = dir.join("%f").display().to_string();
+    let exact = if broken {
+        "exit 200".to_owned()
+    } else {
+        format!("if [ -f {file} ]; then cp {file} %p; else exit 1; fi")
+    };
+    let not_found = "exit 1".to_owned();
+    agent_ports::WalCommands {
+        push: "exit 0".to_owned(),
+        follow: not_found.clone(),
+        exact,
+        recover: not_found,
+    }
+}
+
+#[test]
+fn searches_archive_for_removed_wal() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let standby = fixture.standby_of(&primary, "n2").await;
+        stop_server(&standby).await;
+        let archive_dir = primary.config.state_dir.join("away");
+        std::fs::create_dir(&archive_dir).unwrap();
+        crate::fixture::make_world_readable(&archive_dir);
+        let before = segments(&primary).len();
+        for _ in 0..3 {
+            let fill = "SELECT pg_logical_emit_message(false, 'fill', 'x'), pg_switch_wal()";
+            primary.pg.run_sql(fill).await.unwrap();
+        }
+        primary.pg.checkpoint().await.unwrap();
+        for segment in segments(&primary).iter().take(before + 1) {
+            std::fs::rename(segment, archive_dir.join(segment.file_name().unwrap())).unwrap();
+        }
+        let upstream = conf(Some(primary.upstream("n2")));
+        let restores = standby.pg.version_num() >= 140_000;
+        let mut config = standby.config.clone();
+        drop(standby);
+        let cases = [
+            (None, Some(false)),
+            (Some(archive(&archive_dir, false)), Some(restores)),
+            (
+                Some(archive(&archive_dir, true)),
+                if restores { None } else { Some(false) },
+            ),
+            (Some(archive(Path::new("/nowhere"), false)), Some(false)),
+        ];
+        for (commands, expected) in cases {
+            config.wal_commands = commands;
+            let standby = Node::open(config.clone());
+            standby.pg.start(&upstream).await.unwrap();
+            let removed = |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::WalRemoved { .. }));
+            let found = wait_for_diagnosis(&standby, "removed WAL", removed).await;
+            let Some(UpstreamAnswer::WalRemoved { elsewhere, .. }) = found.answer else {
+                unreachable!("just matched")
+            };
+            assert_eq!(elsewhere, expected);
+            stop_server(&standby).await;
+        }
+
+        // Without the WAL since its last checkpoint, the server never accepts connections. Its replay position is still
+        // reported.
+        let standby = Node::open(config);
+        for segment in segments(&standby) {
+            std::fs::remove_file(segment).unwrap();
+        }
+        standby.pg.start(&upstream).await.unwrap();
+        let stuck = standby
+            .until("stuck", |observation| {
+                let found = observation.not_streaming.as_ref();
+                found.is_some_and(|found| matches!(found.answer, Some(UpstreamAnswer::WalRemoved { .. })))
+            })
+            .await;
+        assert_eq!(stuck.server, Server::Starting);
+        assert!(stuck.not_streaming.is_some_and(|found| found.replays.is_some()));
+    });
+}
+
+#[test]
+fn concurrent_first_commits_do_not_conflict() {
+    on_each_version(|fixture| async move {
+        for round in 0..3 {
+            let primary = fixture.primary(&format!("n{round}"), 2).await;
+            let rows = (1..=6).map(|epoch| {
+                let pg = primary.pg.clone();
+                tokio::spawn(async move { pg.write_epoch_row(Epoch(epoch), TIMEOUT).await.map(drop) })
+            });
+            let probes = (0..3).map(|_| {
+                let pg = primary.pg.clone();
+                tokio::spawn(async move { CommitProbe::default().probe(&pg, Duration::from_secs(30)).await })
+            });
+            let (rows, probes): (Vec<_>, Vec<_>) = (rows.collect(), probes.collect());
+            for row in rows {
+                row.await.unwrap().unwrap();
+            }
+            for probe in probes {
+                assert_eq!(probe.await.unwrap(), agent_postgres::ProbeOutcome::Answered);
+            }
+        }
+    });
+}

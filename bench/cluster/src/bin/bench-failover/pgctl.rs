@@ -1,0 +1,124 @@
+//! The [`System`] implementation for pgctl.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result};
+use lab::{Cluster, DEADLINE, Host, Lab, Mono, Node};
+use nix::sys::signal::Signal;
+
+use crate::system::{Setup, System, servers_in_sync};
+
+/// A cluster of three agents, which need no external store.
+pub struct PgctlSystem {
+    cluster: Cluster,
+}
+
+impl PgctlSystem {
+    /// Creates a stopped cluster with the given timing profile. Without a secret, the agents use neither authentication
+    /// nor encryption.
+    pub fn new(lab: &Lab, setup: &Setup, timing: &str, with_secret: bool) -> Result<PgctlSystem> {
+        let builder = Cluster::builder(lab, "bench")
+            .data_nodes(setup.data_nodes)
+            .witnesses(3 - setup.data_nodes)
+            .postgres(&setup.postgres)
+            .timing(timing)
+            .parameter("wal_level", setup.wal_level);
+        let builder = match with_secret {
+            true => builder.with_secret(),
+            false => builder.without_secret("the benchmark measures the cost of authentication"),
+        };
+        Ok(PgctlSystem {
+            cluster: builder.build()?,
+        })
+    }
+
+    fn node(&self, node: usize) -> &Node {
+        &self.cluster.nodes()[node]
+    }
+
+    fn node_mut(&mut self, node: usize) -> &mut Node {
+        let name = self.node(node).name().to_owned();
+        self.cluster.node_mut(&name)
+    }
+}
+
+impl System for PgctlSystem {
+    fn host(&self, node: usize) -> &Host {
+        self.node(node).host()
+    }
+
+    async fn start(&mut self) -> Result<()> {
+        self.cluster.start().await?;
+        self.cluster.wait_for_primary(DEADLINE).await?;
+        // Failovers in quick succession would otherwise measure the protection against flapping.
+        self.cluster
+            .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
+            .await
+            .map(drop)
+    }
+
+    async fn in_sync(&self) -> Result<usize> {
+        let primary = servers_in_sync(&self.servers()).await?;
+        // The health endpoint must agree with the servers' actual state.
+        if !self.node(primary).endpoint_is_ok("/primary").await {
+            anyhow::bail!(
+                "{} is in sync and does not say that it is primary",
+                self.node(primary).name()
+            );
+        }
+        Ok(primary)
+    }
+
+    fn servers(&self) -> Vec<SocketAddr> {
+        self.cluster.pg_addresses()
+    }
+
+    fn health(&self) -> Vec<SocketAddr> {
+        self.cluster.nodes().iter().map(Node::http_address).collect()
+    }
+
+    fn power_off(&mut self, node: usize) -> Result<Mono> {
+        self.node_mut(node).power_off()
+    }
+
+    async fn power_on(&mut self, node: usize) -> Result<()> {
+        self.node_mut(node).start().await
+    }
+
+    async fn kill_postmaster(&mut self, node: usize) -> Result<Mono> {
+        self.node(node).signal_postmaster(Signal::SIGKILL)
+    }
+
+    fn signal_agent(&self, node: usize, signal: Signal) -> Result<Mono> {
+        self.node(node).signal_agent(signal)
+    }
+
+    async fn switchover(&mut self, _away_from: usize) -> Result<()> {
+        self.cluster
+            .pgctl_ok(&["switchover", "--yes"])
+            .await
+            .map(drop)
+            .context("switchover")
+    }
+
+    fn agent_pids(&self, node: usize) -> Vec<i32> {
+        let processes = self.node(node).host().processes();
+        // This includes the guard, if it runs as a separate process.
+        processes
+            .into_iter()
+            .filter(|process| process.name.starts_with("pgctl"))
+            .map(|process| process.pid)
+            .collect()
+    }
+
+    fn store_pids(&self) -> Vec<i32> {
+        Vec::new()
+    }
+
+    fn logs(&self) -> String {
+        let nodes = self.cluster.nodes().iter();
+        nodes
+            .map(|node| format!("--- {}\n{}\n", node.name(), node.log_tail(20)))
+            .collect()
+    }
+}

@@ -1,0 +1,342 @@
+//! Parses the role file of `pgctl role apply` into rules. Each rule is a condition and the statement that establishes
+//! it.
+
+use crate::failure::Failure;
+use agent_core::redact;
+use pg_quote::{identifier as name, literal};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RoleSpec {
+    pub databases: BTreeMap<String, Database>,
+    #[serde(default)]
+    pub logins: BTreeMap<String, Login>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Database {
+    #[serde(default = "public")]
+    pub schemas: Vec<String>,
+}
+
+fn public() -> Vec<String> {
+    vec!["public".to_owned()]
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Login {
+    pub may: AccessLevel,
+    /// Defaults to all databases in the file.
+    #[serde(default)]
+    pub databases: Vec<String>,
+    /// The expiration time, in a format that PostgreSQL accepts.
+    pub until: Option<String>,
+    pub connections: Option<u32>,
+    /// A file whose first line is the initial password. An existing password is not changed.
+    pub password_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AccessLevel {
+    Read,
+    Write,
+    /// May also change the schema. New objects are owned by the database's migrate role.
+    Migrate,
+    Monitor,
+    Backup,
+}
+
+/// A required condition, and the statement that establishes it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Rule {
+    /// A query that returns true if the condition is satisfied.
+    pub check_sql: String,
+    pub statement: String,
+    /// The text to display instead of a statement that contains a secret.
+    pub redacted: Option<String>,
+}
+
+fn rule(check_sql: String, statement: String) -> Rule {
+    Rule {
+        check_sql,
+        statement,
+        redacted: None,
+    }
+}
+
+impl RoleSpec {
+    pub fn read(text: &str) -> Result<RoleSpec, Failure> {
+        let spec: RoleSpec =
+            toml::from_str(text).map_err(|error| Failure::usage(redact::toml_error(&error.to_string())))?;
+        for (login, definition) in &spec.logins {
+            let unknown = definition
+                .databases
+                .iter()
+                .find(|one| !spec.databases.contains_key(*one));
+            if let Some(unknown) = unknown {
+                return Err(Failure::usage(format!(
+                    "logins.{login} refers to the missing section [databases.{unknown}]"
+                )));
+            }
+        }
+        Ok(spec)
+    }
+
+    /// Returns the server-wide rules, in dependency order.
+    pub fn server_rules(
+        &self,
+        verifier: impl Fn(&PathBuf) -> Result<String, Failure>,
+    ) -> Result<Vec<Rule>, Failure> {
+        let mut rules = Vec::new();
+        for database in self.databases.keys() {
+            let [read, write, migrate] = groups(database);
+            for group in [&read, &write, &migrate] {
+                rules.push(rule(
+                    exists(group),
+                    format!("CREATE ROLE {} NOLOGIN", name(group)),
+                ));
+            }
+            rules.push(membership_rule(&write, &read));
+            rules.push(membership_rule(&migrate, &write));
+            rules.push(rule(
+                format!(
+                    "SELECT has_database_privilege({}, {}, 'CONNECT')",
+                    literal(&read),
+                    literal(database)
+                ),
+                format!("GRANT CONNECT ON DATABASE {} TO {}", name(database), name(&read)),
+            ));
+        }
+        for (login, definition) in &self.logins {
+            self.login(login, definition, &mut rules);
+            if let Some(file) = &definition.password_file {
+                rules.push(Rule {
+                    check_sql: format!(
+                        "SELECT rolpassword IS NOT NULL FROM pg_authid WHERE rolname = {}",
+                        literal(login)
+                    ),
+                    statement: format!(
+                        "ALTER ROLE {} PASSWORD {}",
+                        name(login),
+                        literal(&verifier(file)?)
+                    ),
+                    redacted: Some(format!(
+                        "ALTER ROLE {} PASSWORD (the first line of {})",
+                        name(login),
+                        file.display()
+                    )),
+                });
+            }
+        }
+        Ok(rules)
+    }
+
+    fn login(&self, login: &str, definition: &Login, rules: &mut Vec<Rule>) {
+        let attribute_is = |column: &str, value: &str| {
+            format!(
+                "SELECT {column} = {value} FROM pg_roles WHERE rolname = {}",
+                literal(login)
+            )
+        };
+        rules.push(rule(exists(login), format!("CREATE ROLE {} LOGIN", name(login))));
+        rules.push(rule(
+            attribute_is("rolcanlogin", "true"),
+            format!("ALTER ROLE {} LOGIN", name(login)),
+        ));
+        // Logins in the role file never need administrative attributes.
+        let no_privileges = "NOSUPERUSER NOCREATEROLE NOCREATEDB NOBYPASSRLS";
+        rules.push(rule(
+            attribute_is(
+                "rolsuper OR rolcreaterole OR rolcreatedb OR rolbypassrls",
+                "false",
+            )
+            .replacen("SELECT ", "SELECT (", 1)
+            .replacen(" = false", ") = false", 1),
+            format!("ALTER ROLE {} {no_privileges}", name(login)),
+        ));
+        if let Some(until) = &definition.until {
+            let time = format!("{}::timestamptz", literal(until));
+            rules.push(rule(
+                attribute_is("coalesce(rolvaliduntil, 'infinity')", &time),
+                format!("ALTER ROLE {} VALID UNTIL {}", name(login), literal(until)),
+            ));
+        }
+        if let Some(connections) = definition.connections {
+            let connections = connections.to_string();
+            rules.push(rule(
+                attribute_is("rolconnlimit", &connections),
+                format!("ALTER ROLE {} CONNECTION LIMIT {connections}", name(login)),
+            ));
+        }
+        let all: Vec<&String> = self.databases.keys().collect();
+        let listed: Vec<&String> = definition.databases.iter().collect();
+        for database in if listed.is_empty() { all } else { listed } {
+            let [read, write, migrate] = groups(database);
+            match definition.may {
+                AccessLevel::Read => rules.push(membership_rule(login, &read)),
+                AccessLevel::Write => rules.push(membership_rule(login, &write)),
+                AccessLevel::Migrate => {
+                    rules.push(membership_rule(login, &migrate));
+                    rules.push(set_role_rule(login, database, &migrate));
+                }
+                // These predefined roles apply to every database.
+                AccessLevel::Monitor => rules.push(membership_rule(login, "pg_monitor")),
+                AccessLevel::Backup => rules.push(membership_rule(login, "pg_read_all_data")),
+            }
+        }
+        rules.dedup();
+    }
+}
+
+impl Database {
+    /// Returns the rules that apply within the database.
+    pub fn rules(&self, database: &str) -> Vec<Rule> {
+        let [read, write, migrate] = groups(database);
+        let mut rules = vec![rule(
+            "SELECT NOT EXISTS (SELECT FROM pg_namespace, aclexplode(coalesce(nspacl, acldefault('n', nspowner))) AS given \
+             WHERE nspname = 'public' AND given.grantee = 0 AND given.privilege_type = 'CREATE')"
+                .to_owned(),
+            "REVOKE CREATE ON SCHEMA public FROM PUBLIC".to_owned(),
+        )];
+        for schema in &self.schemas {
+            let (quoted, text) = (name(schema), literal(schema));
+            rules.push(rule(
+                format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {text})"),
+                format!("CREATE SCHEMA {quoted} AUTHORIZATION {}", name(&migrate)),
+            ));
+            for (role, privilege) in [(&read, "USAGE"), (&migrate, "CREATE")] {
+                rules.push(rule(
+                    format!(
+                        "SELECT has_schema_privilege({}, {text}, '{privilege}')",
+                        literal(role)
+                    ),
+                    format!("GRANT {privilege} ON SCHEMA {quoted} TO {}", name(role)),
+                ));
+            }
+            for (role, kinds, privileges, on) in [
+                (&read, "'r', 'p', 'v', 'm', 'f'", &["SELECT"][..], "TABLES"),
+                (&write, "'r', 'p'", &["INSERT", "UPDATE", "DELETE"][..], "TABLES"),
+                (&read, "'S'", &["SELECT"][..], "SEQUENCES"),
+                (&write, "'S'", &["USAGE"][..], "SEQUENCES"),
+            ] {
+                let function = match on {
+                    "SEQUENCES" => "has_sequence_privilege",
+                    _ => "has_table_privilege",
+                };
+                let missing = privileges
+                    .iter()
+                    .map(|privilege| format!("NOT {function}({}, c.oid, '{privilege}')", literal(role)));
+                let missing: Vec<String> = missing.collect();
+                let privileges = privileges.join(", ");
+                rules.push(rule(
+                    format!(
+                        "SELECT NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+                         WHERE n.nspname = {text} AND CASE WHEN c.relkind IN ({kinds}) THEN {} ELSE false END)",
+                        missing.join(" OR ")
+                    ),
+                    format!("GRANT {privileges} ON ALL {on} IN SCHEMA {quoted} TO {}", name(role)),
+                ));
+                rules.push(default_privileges_rule(&migrate, schema, role, &privileges, on));
+            }
+        }
+        rules
+    }
+}
+
+/// Returns the names of a database's read, write and migrate roles. Each includes the privileges of the previous one.
+fn groups(database: &str) -> [String; 3] {
+    ["read", "write", "migrate"].map(|may| format!("{database}_{may}"))
+}
+
+fn exists(role: &str) -> String {
+    format!(
+        "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = {})",
+        literal(role)
+    )
+}
+
+fn membership_rule(role: &str, group: &str) -> Rule {
+    rule(
+        format!(
+            "SELECT EXISTS (SELECT FROM pg_auth_members WHERE member = {}::regrole AND roleid = {}::regrole)",
+            literal(&name(role)),
+            literal(&name(group))
+        ),
+        format!("GRANT {} TO {}", name(group), name(role)),
+    )
+}
+
+/// Makes a login's sessions run as the group role, so that the group owns the objects that they create.
+fn set_role_rule(login: &str, database: &str, group: &str) -> Rule {
+    rule(
+        format!(
+            "SELECT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_database d ON d.oid = s.setdatabase \
+             WHERE s.setrole = {}::regrole AND d.datname = {} AND {} = ANY (s.setconfig))",
+            literal(&name(login)),
+            literal(database),
+            literal(&format!("role={group}"))
+        ),
+        format!(
+            "ALTER ROLE {} IN DATABASE {} SET role = {}",
+            name(login),
+            name(database),
+            literal(group)
+        ),
+    )
+}
+
+/// Grants privileges on tables or sequences that are created in the future.
+fn default_privileges_rule(creator: &str, schema: &str, role: &str, privileges: &str, on: &str) -> Rule {
+    let kind = match on {
+        "SEQUENCES" => "S",
+        _ => "r",
+    };
+    let first = privileges.split(',').next().unwrap_or(privileges);
+    rule(
+        format!(
+            "SELECT EXISTS (SELECT FROM pg_default_acl d JOIN pg_namespace n ON n.oid = d.defaclnamespace, aclexplode(d.defaclacl) AS given \
+             WHERE d.defaclrole = {}::regrole AND n.nspname = {} AND d.defaclobjtype = '{kind}' \
+             AND given.grantee = {}::regrole AND given.privilege_type = '{first}')",
+            literal(&name(creator)),
+            literal(schema),
+            literal(&name(role))
+        ),
+        format!(
+            "ALTER DEFAULT PRIVILEGES FOR ROLE {} IN SCHEMA {} GRANT {privileges} ON {on} TO {}",
+            name(creator),
+            name(schema),
+            name(role)
+        ),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_login_for_undefined_database() {
+        let file = "[databases.shop]\n[logins.web]\nmay = 'write'\ndatabases = ['sop']";
+        let refused = RoleSpec::read(file).expect_err("there is no sop");
+        assert!(refused.message().contains("[databases.sop]"));
+        assert!(RoleSpec::read("[databases.shop]\n[logins.web]\nmay = 'all'").is_err());
+        assert!(RoleSpec::read("[database.shop]").is_err());
+    }
+
+    #[test]
+    fn redacts_password_statements() {
+        let file = "[databases.shop]\n[logins.web]\nmay = 'read'\npassword_file = '/etc/web'";
+        let spec = RoleSpec::read(file).expect("it makes sense");
+        let rules = spec.server_rules(|_| Ok("SCRAM-SHA-256$4096:x".to_owned()));
+        let rules = rules.expect("the file is there");
+        let last = rules.last().expect("the password's");
+        assert!(last.statement.contains("SCRAM"));
+        assert!(!last.redacted.as_ref().expect("it is hidden").contains("SCRAM"));
+    }
+}

@@ -1,0 +1,136 @@
+//! A background process that prefetches WAL for a restored server and keeps it in memory.
+//!
+//! `pgctl wal get` starts it and queries it first. It is only a cache: if it does not deliver the segment, the command
+//! reads the repository directly, so a failure here never ends a recovery.
+
+use crate::failure::Failure;
+use crate::repositories::{RepositoryArgs, repository_failure};
+use repository::{ReadAhead, RecoveryPlan, Repository, Segment, WalName};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+/// Relative to the data directory, because socket paths are short. Base backups skip names with this prefix.
+const SOCKET: &str = "pgsql_tmp.pgctl-wal";
+/// The process exits after this long without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(100);
+const REQUEST_MAX: u64 = 4096;
+const WRITTEN: u8 = b'w';
+
+/// Whether the caller is the `restore_command` of a server on `data`.
+fn is_run_by_server(data: &Path) -> bool {
+    let is_here =
+        std::env::current_dir().is_ok_and(|here| data.canonicalize().is_ok_and(|data| data == here));
+    is_here && is_recovering(data)
+}
+
+fn is_recovering(data: &Path) -> bool {
+    ["postmaster.pid", "recovery.signal"]
+        .iter()
+        .all(|name| data.join(name).exists())
+}
+
+/// Starts the background process unless it is running. Without it, the recovery is only slower.
+pub(super) fn ensure_started(data: &Path) {
+    if !is_run_by_server(data) || UnixStream::connect(SOCKET).is_ok() {
+        return;
+    }
+    let _ = std::fs::remove_file(SOCKET);
+    // Binding here leaves no time in which the next command could start a second process.
+    let started = UnixListener::bind(SOCKET).and_then(|listener| {
+        Command::new(std::env::current_exe()?)
+            .args(std::env::args_os().skip(1))
+            .arg("--read-ahead")
+            .stdin(std::os::fd::OwnedFd::from(listener))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .process_group(0)
+            .spawn()
+    });
+    if let Err(error) = started {
+        eprintln!("pgctl: could not start reading WAL ahead: {error}");
+    }
+}
+
+/// Whether the background process has provided `segment` as `path`.
+pub(super) fn request(segment: Segment, path: &Path, data: &Path) -> bool {
+    // Only this process renames the file, so a late answer cannot replace a later segment.
+    let mut temporary = data.join(path).into_os_string();
+    temporary.push(format!(".pgctl-{}", std::process::id()));
+    let try_request = || -> io::Result<bool> {
+        let mut stream = UnixStream::connect(SOCKET)?;
+        stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
+        let temporary = temporary.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
+        stream.write_all(format!("{segment} {temporary}").as_bytes())?;
+        stream.shutdown(std::net::Shutdown::Write)?;
+        let mut answer = [0];
+        stream.read_exact(&mut answer)?;
+        Ok(answer == [WRITTEN] && std::fs::rename(temporary, path).is_ok())
+    };
+    is_run_by_server(data) && try_request().unwrap_or(false)
+}
+
+/// Answers requests on the socket that is its standard input, until the recovery ends.
+pub(super) async fn serve(
+    repository_args: &RepositoryArgs,
+    plan: RecoveryPlan,
+    first: Segment,
+    data: &Path,
+) -> Result<(), Failure> {
+    let failed = |error: io::Error| Failure::local(format!("could not read WAL ahead: {error}"));
+    let listener = std::os::fd::AsFd::as_fd(&io::stdin()).try_clone_to_owned();
+    let listener = UnixListener::from(listener.map_err(failed)?);
+    listener.set_nonblocking(true).map_err(failed)?;
+    let listener = tokio::net::UnixListener::from_std(listener).map_err(failed)?;
+    let (config, _) = repository_args.read()?;
+    // A process in the data directory would count as a running server.
+    let data = &data.canonicalize().map_err(failed)?;
+    std::env::set_current_dir("/").map_err(failed)?;
+    let socket = data.join(SOCKET);
+    let identity = || {
+        std::fs::metadata(&socket)
+            .ok()
+            .map(|it| (it.ino(), it.ctime(), it.ctime_nsec()))
+    };
+    let own_socket = identity();
+
+    let mut wal = ReadAhead::new(plan, Repository::open(&config).await.map_err(repository_failure)?);
+    wal.advance(first);
+    let mut last_request = Instant::now();
+    while last_request.elapsed() < IDLE_TIMEOUT && is_recovering(data) && identity() == own_socket {
+        if let Ok(accepted) = tokio::time::timeout(POLL, listener.accept()).await {
+            // The client falls back to the repository.
+            let _ = answer(accepted.map_err(failed)?.0, &mut wal, data).await;
+            last_request = Instant::now();
+        }
+    }
+    if identity() == own_socket {
+        std::fs::remove_file(&socket).map_err(failed)?;
+    }
+    Ok(())
+}
+
+async fn answer(mut stream: tokio::net::UnixStream, wal: &mut ReadAhead, data: &Path) -> Option<()> {
+    let mut request = String::new();
+    (&mut stream)
+        .take(REQUEST_MAX)
+        .read_to_string(&mut request)
+        .await
+        .ok()?;
+    let (segment, path) = request.split_once(' ')?;
+    let fetched = wal
+        .serve(WalName::Segment(Segment::parse(segment)?), data)
+        .await
+        .ok()??;
+    let written = fetched.write_to(Path::new(path));
+    if written.is_err() || stream.write_all(&[WRITTEN]).await.is_err() {
+        std::fs::remove_file(path).ok()?;
+    }
+    Some(())
+}

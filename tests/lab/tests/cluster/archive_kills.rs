@@ -1,0 +1,338 @@
+//! Kills processes at random moments during archiving, backup and restore. The archive must have no gaps or partial
+//! objects, and restores must return the original data.
+//!
+//! Each test runs a few rounds. `PGCTL_TEST_ROUNDS` and `PGCTL_TEST_FAILOVERS` raise the number, and `PGCTL_TEST_SEED`
+//! changes the seed.
+
+use crate::archive::{RestoreHost, create_repository_dir};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use anyhow::{Context, Result, bail, ensure};
+use lab::{Cluster, Lab, Mono, sql, wait_until};
+use nix::sys::signal::Signal;
+use scripted_store::{Behavior, ScriptedStore};
+use serde_json::Value;
+use std::process::Output;
+use std::time::Duration;
+
+/// Copies the writers' rows into a table that serves as a snapshot and is restored with everything else.
+const TAKE_SNAPSHOT: &str = "BEGIN; DROP TABLE IF EXISTS kept; CREATE TABLE kept AS SELECT w::text AS line FROM public.lab_writes w; COMMIT";
+const SNAPSHOT_DIGEST: &str =
+    "SELECT count(*) || ' ' || coalesce(md5(string_agg(line, ',' ORDER BY line)), '') FROM kept";
+const LOST_ROWS: &str =
+    "SELECT count(*) FROM (SELECT line FROM kept EXCEPT SELECT w::text FROM public.lab_writes w) lost";
+
+fn env_number(variable: &str, default: u64) -> u64 {
+    let value = std::env::var(variable).ok();
+    value.and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
+/// A seeded SplitMix64 generator.
+struct Rng(u64);
+
+impl Rng {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        (z ^ (z >> 31)) % bound
+    }
+
+    fn pause(&mut self, max_ms: u64) -> Duration {
+        Duration::from_millis(self.below(max_ms))
+    }
+}
+
+fn config_path(cluster: &Cluster) -> String {
+    cluster
+        .node("n1")
+        .host()
+        .dir()
+        .join("node.toml")
+        .display()
+        .to_string()
+}
+
+/// Checks that no repository has a damaged, partial or missing object.
+async fn verify_repositories(cluster: &Cluster) -> Result<()> {
+    let config = config_path(cluster);
+    cluster
+        .pgctl_ok(&["backup", "verify", "--config", &config])
+        .await?;
+    Ok(())
+}
+
+/// Restores the newest backup with all WAL, and compares the result with `digest`.
+async fn verify_restore(restore_host: &RestoreHost, repository: &str, digest: &str) -> Result<()> {
+    restore_host.restore(&["--repository", repository])?;
+    restore_host.start().await?;
+    let same = wait_until("all that was archived is replayed", RECOVERY_TIMEOUT, || async {
+        let found = sql::value(restore_host.address, SNAPSHOT_DIGEST).await?;
+        ensure!(found == digest, "{found} instead of {digest}");
+        let lost = sql::value(restore_host.address, LOST_ROWS).await?;
+        ensure!(lost == "0", "{lost} rows of it are lost");
+        Ok(())
+    })
+    .await;
+    same.with_context(|| restore_host.log_tail())?;
+    restore_host.stop()
+}
+
+/// Takes a snapshot of the rows, and waits until these repositories have its WAL without gaps. Returns the snapshot's
+/// digest.
+async fn snapshot_and_archive(cluster: &Cluster, repositories: &[&str]) -> Result<String> {
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let address = cluster.node(&primary).pg_address()?;
+    sql::query(address, TAKE_SNAPSHOT).await?;
+    let digest = sql::value(address, SNAPSHOT_DIGEST).await?;
+    let segment = sql::value(address, "SELECT pg_walfile_name(pg_switch_wal())").await?;
+    let config = config_path(cluster);
+    for repository in repositories {
+        let args = [
+            "wal",
+            "holes",
+            "-o",
+            "json",
+            "--repository",
+            repository,
+            "--config",
+            &config,
+        ];
+        wait_until(&format!("{segment} is in {repository}"), RECOVERY_TIMEOUT, || async {
+            // The command fails if there is a gap.
+            let found: Value = serde_json::from_str(&cluster.pgctl_ok(&args).await?)?;
+            let last = found["timelines"]
+                .as_array()
+                .and_then(|all| all.last()?["last"].as_str());
+            ensure!(last.is_some_and(|last| last >= segment.as_str()), "{found}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(digest)
+}
+
+/// The operation that is in progress during the kill.
+#[derive(Debug, Clone, Copy)]
+enum Job {
+    Push,
+    Backup,
+    Expire,
+    Restore,
+}
+
+/// The component that is killed.
+#[derive(Debug, Clone, Copy)]
+enum Victim {
+    Helper,
+    Agent,
+    Server,
+    Machine,
+    Store,
+    /// The `pgctl` command.
+    Command,
+}
+
+struct Round<'a> {
+    fixture: &'a mut Fixture,
+    restore_host: &'a RestoreHost,
+    remote_store: &'a ScriptedStore,
+    rng: &'a mut Rng,
+}
+
+impl Round<'_> {
+    async fn run(&mut self, job: Job, victim: Victim) -> Result<()> {
+        let primary = self.fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+        let names: Vec<String> = self
+            .fixture
+            .cluster
+            .data_nodes()
+            .map(|node| node.name().to_owned())
+            .collect();
+        // Target the primary at least half of the time.
+        let node_name = match self.rng.below(2) {
+            0 => primary.clone(),
+            _ => names[usize::try_from(self.rng.below(names.len() as u64))?].clone(),
+        };
+        let pause = self.rng.pause(1_500);
+        let config = config_path(&self.fixture.cluster);
+        let command: Vec<&str> = match job {
+            Job::Push => vec!["wal", "status"],
+            Job::Backup => vec!["backup", "create"],
+            Job::Expire => vec![
+                "backup", "expire", "--last", "2", "--grace", "0s", "--config", &config,
+            ],
+            Job::Restore => vec!["backup", "verify", "--config", &config],
+        };
+        let at = Mono::now();
+        {
+            let cluster = &self.fixture.cluster;
+            let command_future = async {
+                match job {
+                    Job::Push => push(cluster, &primary).await,
+                    _ => cluster.pgctl(&command).await.map(Some),
+                }
+            };
+            let mut command_future = std::pin::pin!(command_future);
+            let early = tokio::time::timeout(pause, &mut command_future).await;
+            if let Victim::Store = victim {
+                let hangs = self.rng.below(2) == 0;
+                self.remote_store
+                    .script(move |_| if hangs { Behavior::Hang } else { Behavior::Refuse(503) });
+            }
+            if !matches!(victim, Victim::Machine | Victim::Store | Victim::Command) {
+                kill_in(cluster, &node_name, victim).await?;
+            }
+            // Dropping the command kills it.
+            if early.is_err() && !matches!(victim, Victim::Command | Victim::Machine) {
+                // The command may fail or hang. Its effects are checked below.
+                let _ = tokio::time::timeout(Duration::from_secs(5), &mut command_future).await;
+            }
+        }
+        if let Victim::Machine = victim {
+            self.fixture.cluster.node_mut(&node_name).power_off()?;
+        }
+        self.fixture.writable_after(at).await?;
+        self.remote_store.reset_script();
+        for name in names {
+            if self.fixture.cluster.node(&name).agent_pid().is_none() {
+                self.fixture.cluster.node_mut(&name).start().await?;
+            }
+        }
+        let digest = snapshot_and_archive(&self.fixture.cluster, &["main", "far"]).await?;
+        verify_repositories(&self.fixture.cluster).await?;
+        if let Job::Restore = job {
+            let could_start = self.restore_host.restore_killed_after(self.rng.pause(800))?;
+            ensure!(
+                !could_start,
+                "a restore that was killed leaves a server that starts without its WAL"
+            );
+            let repository = if self.rng.below(2) == 0 { "main" } else { "far" };
+            verify_restore(self.restore_host, repository, &digest).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Switches WAL a few times, so that segments get archived.
+async fn push(cluster: &Cluster, primary: &str) -> Result<Option<Output>> {
+    for _ in 0..6 {
+        // Errors are ignored, because the primary may be the victim.
+        let address = cluster.node(primary).pg_address()?;
+        let _ = sql::query(address, "SELECT pg_switch_wal()").await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(None)
+}
+
+async fn kill_in(cluster: &Cluster, node_name: &str, victim: Victim) -> Result<()> {
+    let node = cluster.node(node_name);
+    match victim {
+        Victim::Agent => node.signal_agent(Signal::SIGKILL).map(drop),
+        Victim::Server => {
+            // The server may be stopping or starting.
+            let _ = node.signal_postmaster(Signal::SIGKILL);
+            Ok(())
+        }
+        Victim::Helper => {
+            let started = std::time::Instant::now();
+            while started.elapsed() < Duration::from_secs(2) {
+                let helper = node
+                    .host()
+                    .processes()
+                    .into_iter()
+                    .find(|it| it.name == "pgctl-wal" && it.alive());
+                if let Some(helper) = helper {
+                    // The helper runs only for milliseconds, so it may already have exited.
+                    let _ = lab::processes::signal(helper.pid, Signal::SIGKILL);
+                    return Ok(());
+                }
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            Ok(())
+        }
+        Victim::Machine | Victim::Store | Victim::Command => bail!("that is no process of a node"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archive_stays_intact_under_random_kills() -> Result<()> {
+    let lab = Lab::new()?;
+    let remote_store = ScriptedStore::start(lab.client_address()).await?;
+    let local_repository = create_repository_dir(&lab)?;
+    let cluster = Cluster::builder(&lab, "brutal")
+        .timing("lan-fast")
+        .repository(&local_repository)
+        .bucket("far", &remote_store.endpoint())
+        .build()?;
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
+    let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
+    let seed = env_number("PGCTL_TEST_SEED", 1);
+    let mut rng = Rng(seed);
+    for round in 0..env_number("PGCTL_TEST_ROUNDS", 2) {
+        let jobs = [Job::Push, Job::Backup, Job::Expire, Job::Restore];
+        let victims = [
+            Victim::Helper,
+            Victim::Agent,
+            Victim::Server,
+            Victim::Machine,
+            Victim::Store,
+            Victim::Command,
+        ];
+        // Cycle through the jobs, and choose the victim at random.
+        let job = jobs[usize::try_from(round)? % jobs.len()];
+        let victim = victims[usize::try_from(rng.below(victims.len() as u64))?];
+        let mut current_round = Round {
+            fixture: &mut fixture,
+            restore_host: &restore_host,
+            remote_store: &remote_store,
+            rng: &mut rng,
+        };
+        let result = current_round.run(job, victim).await;
+        result.with_context(|| format!("seed {seed}, round {round}: {victim:?} killed during {job:?}"))?;
+        eprintln!("seed {seed}, round {round}: {victim:?} killed during {job:?}: whole");
+    }
+    fixture.finish().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_is_complete_after_each_failover() -> Result<()> {
+    let lab = Lab::new()?;
+    let local_repository = create_repository_dir(&lab)?;
+    let cluster = Cluster::builder(&lab, "failovers")
+        .timing("lan-fast")
+        .repository(&local_repository)
+        .build()?;
+    let mut fixture = Fixture::from_cluster(cluster).await?;
+    fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
+    let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
+    let seed = env_number("PGCTL_TEST_SEED", 1);
+    let mut rng = Rng(seed);
+    for round in 1..=env_number("PGCTL_TEST_FAILOVERS", 1) {
+        let result = async {
+            let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+            let address = fixture.cluster.node(&primary).pg_address()?;
+            // Leave one segment that is being archived and one that is still open.
+            sql::query(address, "SELECT pg_switch_wal()").await?;
+            tokio::time::sleep(rng.pause(400)).await;
+            let off = fixture.cluster.node_mut(&primary).power_off()?;
+            let second = fixture.writable_after(off).await?;
+            ensure!(second != primary, "a node without power cannot be the primary");
+            fixture.cluster.node_mut(&primary).start().await?;
+            if round % 8 == 0 {
+                // Take a new backup to limit the WAL that a restore must replay.
+                fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+                fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
+            }
+            let digest = snapshot_and_archive(&fixture.cluster, &["main"]).await?;
+            verify_restore(&restore_host, "main", &digest).await
+        };
+        let result: Result<()> = result.await;
+        result.with_context(|| format!("seed {seed}, failover {round}"))?;
+        eprintln!("seed {seed}, failover {round}: everything came back");
+    }
+    fixture.finish().await?;
+    Ok(())
+}

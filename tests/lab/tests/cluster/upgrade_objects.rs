@@ -1,0 +1,411 @@
+//! Tests that a major upgrade migrates or reports every object that is not a table row. The clusters are compared with
+//! `pg_dumpall`.
+
+use crate::archive::{incarnations, create_repository_dir};
+use crate::fixture::{RECOVERY_TIMEOUT, Fixture, wait_for_value};
+use crate::upgrade_fixture::{
+    upgradable_cluster, ensure_replaced, switch_clusters, query_via_socket, logs, new_servers, start_upgrade, upgrade_status, two_versions,
+    wait_for_phase, writable_server,
+};
+use anyhow::{Context, Result, ensure};
+use lab::{Lab, Mono, sql, verify, wait_until};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// Each element is one transaction in the named database.
+const BEFORE_START: &[(&str, &str)] = &[
+    ("postgres", "ALTER TABLE lab_writes REPLICA IDENTITY FULL"),
+    ("postgres", "CREATE ROLE app LOGIN PASSWORD 'one'; CREATE ROLE leaver; CREATE ROLE staff"),
+    ("postgres", "CREATE DATABASE shop ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0"),
+    ("postgres", "CREATE DATABASE golden IS_TEMPLATE true"),
+    ("golden", "CREATE TABLE seed AS SELECT 1 AS id"),
+    ("template1", "CREATE TABLE base (id int)"),
+    (
+        "shop",
+        "CREATE TABLE note (id serial PRIMARY KEY, tenant text DEFAULT 'Müller'); INSERT INTO note DEFAULT VALUES;
+         ALTER TABLE note OWNER TO app, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+         CREATE POLICY own ON note USING (tenant = user);
+         CREATE TABLE price (id int PRIMARY KEY, n int); INSERT INTO price VALUES (1, -1);
+         ALTER TABLE price ADD CHECK (n > 0) NOT VALID; ALTER TABLE price OWNER TO leaver;
+         CREATE DOMAIN amount AS int; ALTER DOMAIN amount ADD CONSTRAINT positive CHECK (VALUE > 0) NOT VALID;
+         COMMENT ON CONSTRAINT positive ON DOMAIN amount IS 'for new rows';
+         GRANT SELECT ON note TO staff; GRANT UPDATE (n) ON price TO app;
+         CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM note;
+         CREATE MATERIALIZED VIEW doubled AS SELECT 2 * sum(n) FROM total;
+         CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w OPTIONS (host 'h', dbname 'd');
+         CREATE SEQUENCE restarted; CREATE UNLOGGED TABLE cache AS SELECT 1 AS id",
+    ),
+];
+
+const AFTER_START: &[(&str, &str)] = &[
+    (
+        "postgres",
+        "ALTER ROLE app PASSWORD 'two' VALID UNTIL '2100-01-01' CONNECTION LIMIT 7; CREATE ROLE joiner IN ROLE staff;
+         ALTER ROLE app SET search_path = shop, \"a b\"; REVOKE CONNECT ON DATABASE shop FROM PUBLIC;
+         GRANT CONNECT ON DATABASE shop TO staff; COMMENT ON ROLE app IS 'the application'",
+    ),
+    ("golden", "INSERT INTO seed VALUES (2)"),
+    (
+        "shop",
+        "REASSIGN OWNED BY leaver TO staff; DROP ROLE leaver;
+         SELECT lo_from_bytea(4711, convert_to(repeat('contract', 200000), 'UTF8')); SELECT setval('restarted', 42, false);
+         COMMENT ON CONSTRAINT positive ON DOMAIN amount IS 'changed'; COMMENT ON COLUMN note.tenant IS 'größer'; INSERT INTO note DEFAULT VALUES;
+         REFRESH MATERIALIZED VIEW total; REFRESH MATERIALIZED VIEW doubled",
+    ),
+];
+
+const AFTER_CUTOVER: &[(&str, &str)] = &[
+    (
+        "postgres",
+        "ALTER ROLE app PASSWORD 'three'; REVOKE staff FROM joiner; ALTER ROLE app RESET search_path",
+    ),
+    (
+        "shop",
+        "SELECT lo_put(4711, 3, 'x'), lo_from_bytea(4712, ''); INSERT INTO note DEFAULT VALUES",
+    ),
+];
+
+async fn run(server: SocketAddr, statements: &[(&str, &str)]) -> Result<()> {
+    for (database, statement) in statements {
+        sql::query_in(server, database, statement).await?;
+    }
+    Ok(())
+}
+
+/// Returns the lines of the new version's `pg_dumpall`, without the test's writer, the agents' objects and the accepted
+/// loss.
+async fn dump(bin_dir: &Path, server: SocketAddr) -> Result<BTreeSet<String>> {
+    let output = tokio::process::Command::new(bin_dir.join("pg_dumpall"))
+        .args([
+            "--inserts",
+            "--no-unlogged-table-data",
+            "--encoding=UTF8",
+            "--exclude-database=postgres",
+        ])
+        .arg(format!(
+            "--dbname=host={} port={} user=postgres",
+            server.ip(),
+            server.port()
+        ))
+        .output()
+        .await?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let text = String::from_utf8(output.stdout)?;
+    let is_relevant = |line: &&str| {
+        let is_statement = line.starts_with(char::is_uppercase) || line.starts_with("    ");
+        is_statement && !line.contains("pgctl")
+    };
+    let lines = text.lines().filter(is_relevant);
+    // The versions qualify columns and print membership options differently.
+    let normalize = |line: &str| {
+        line.replace("total.n", "n")
+            .replace(" WITH INHERIT TRUE", "")
+            .replace(" GRANTED BY postgres", "")
+    };
+    Ok(lines.map(normalize).collect())
+}
+
+fn ensure_same_dump(before: &BTreeSet<String>, after: &BTreeSet<String>) -> Result<()> {
+    let truncated = |lines: std::collections::btree_set::Difference<'_, String>| -> Vec<String> {
+        lines.map(|line| line.chars().take(200).collect()).collect()
+    };
+    let (lost, added) = (truncated(before.difference(after)), truncated(after.difference(before)));
+    ensure!(
+        before.len() > 30 && before == after,
+        "lost: {lost:#?}\nadded: {added:#?}"
+    );
+    Ok(())
+}
+
+async fn member_tags(fixture: &Fixture, name: &str) -> Result<Value> {
+    let cluster: Value = serde_json::from_str(&fixture.cluster.pgctl_ok(&["list", "-o", "json"]).await?)?;
+    let mut members = cluster["members"].as_array().context("members")?.iter();
+    Ok(members
+        .find(|member| member["name"] == name)
+        .context("the member")?["tags"]
+        .clone())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let repository = create_repository_dir(&lab)?;
+    let configure = |cluster| upgradable_cluster(cluster, old).repository(&repository);
+    let mut fixture = Fixture::start(&lab, "same", configure).await?;
+    let addresses = fixture.cluster.pg_addresses();
+    let first = writable_server(&addresses).await?;
+    run(first, BEFORE_START).await?;
+    for server in &addresses {
+        sql::query(*server, "ALTER SYSTEM SET work_mem = '77MB'").await?;
+    }
+    fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
+    start_upgrade(&fixture, new, &["--replace"]).await?;
+    wait_for_phase(&fixture, "following").await?;
+
+    run(first, AFTER_START).await?;
+    let standby = fixture.standbys[0].clone();
+    fixture
+        .cluster
+        .pgctl_ok(&["config", "set", "postgres.datestyle=iso, dmy"])
+        .await?;
+    fixture
+        .cluster
+        .pgctl_ok(&["member", "tag", &standby, "rack=7"])
+        .await?;
+    for node in fixture.cluster.data_nodes() {
+        let mut file = std::fs::OpenOptions::new()
+            .append(true)
+            .open(node.data_dir()?.join("pg_hba.conf"))?;
+        writeln!(file, "host all late 192.0.2.0/24 reject")?;
+    }
+    let before = dump(new, first).await?;
+    let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
+    let reason = String::from_utf8_lossy(&refused.stderr);
+    ensure!(
+        reason.contains("NAME: \"unlogged-table:shop:public.cache\" has rows, which are not replicated\n"),
+        "{reason}"
+    );
+    let cutover = ["upgrade", "cutover", "--yes", "--accept", "unlogged-table:shop:*"];
+    fixture
+        .cluster
+        .pgctl_ok(&cutover)
+        .await
+        .with_context(|| logs(&fixture))?;
+    let second = writable_server(&addresses).await?;
+    ensure!(second.port() == first.port() + 1, "clients are at {second}");
+    ensure_same_dump(&before, &dump(new, second).await?)?;
+    ensure!(sql::query_in(second, "shop", "TABLE doubled").await? == [[Some("4".to_owned())]]);
+
+    run(second, AFTER_CUTOVER).await?;
+    let before = dump(new, second).await?;
+    switch_clusters(&fixture, "rollback", "following").await?;
+    ensure_same_dump(&before, &dump(new, writable_server(&addresses).await?).await?)?;
+
+    fixture
+        .cluster
+        .pgctl_ok(&cutover)
+        .await
+        .with_context(|| logs(&fixture))?;
+    fixture
+        .cluster
+        .pgctl_ok(&["upgrade", "finish", "--yes"])
+        .await
+        .with_context(|| logs(&fixture))?;
+    ensure_replaced(&fixture).await?;
+    ensure!(member_tags(&fixture, &standby).await?["rack"] == "7");
+    let config = fixture.cluster.config_path(&standby);
+    let backups = fixture
+        .cluster
+        .pgctl_ok(&["backup", "list", "--config", &config])
+        .await?;
+    ensure!(backups.contains("upgrade-"), "{backups}");
+    let superseded = incarnations(&repository)?
+        .into_iter()
+        .find(|it| it.join("successor").exists());
+    let superseded = superseded.context("the old incarnation names its successor")?;
+    let superseded = superseded.file_name().unwrap_or_default().display().to_string();
+    let expire = [
+        "backup",
+        "expire",
+        "--config",
+        &config,
+        "--incarnation",
+        &superseded,
+        "--last",
+        "1",
+        "--grace",
+        "0s",
+        "-o",
+        "json",
+    ];
+    let expired: Value = serde_json::from_str(&fixture.cluster.pgctl_ok(&expire).await?)?;
+    ensure!(expired[0]["deleted"]["backups"][0].is_string(), "{expired}");
+
+    // Restart every node. Their `node.toml` files still name the old version.
+    for name in fixture.cluster.names() {
+        fixture.cluster.node_mut(&name).power_off()?;
+    }
+    for name in fixture.cluster.names() {
+        fixture.cluster.node_mut(&name).start().await?;
+    }
+    fixture.writable_after(Mono::now()).await?;
+    let last = writable_server(&addresses).await?;
+    let settings = "SELECT concat_ws('; ', current_setting('work_mem'), current_setting('datestyle'), \
+                    (SELECT auth_method FROM pg_hba_file_rules WHERE user_name = '{late}'))";
+    wait_for_value(last, settings, "77MB; ISO, DMY; reject").await?;
+    let verdict = verify(last, &fixture.writer.stop().await).await?;
+    ensure!(verdict.is_clean(), "{verdict:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let fixture = Fixture::start(&lab, "named", |cluster| upgradable_cluster(cluster, old)).await?;
+    let primary = writable_server(&fixture.cluster.pg_addresses()).await?;
+    let tables = "ALTER TABLE lab_writes REPLICA IDENTITY FULL; CREATE TABLE a (id int PRIMARY KEY);
+        CREATE TABLE fine (name varchar(9), tags text[], at tstzrange, body jsonb); ALTER TABLE fine REPLICA IDENTITY FULL;
+        CREATE SCHEMA bad; SET LOCAL search_path = bad;
+        CREATE TABLE no_index (id int PRIMARY KEY, k int NOT NULL); CREATE UNIQUE INDEX i ON no_index (k);
+        ALTER TABLE no_index REPLICA IDENTITY USING INDEX i; DROP INDEX i;
+        CREATE TABLE generated_key (n int, id int GENERATED ALWAYS AS (n + 1) STORED PRIMARY KEY);
+        CREATE DOMAIN points AS point[]; CREATE TABLE no_equality (p points); ALTER TABLE no_equality REPLICA IDENTITY FULL;
+        CREATE FUNCTION digits(a text) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT length(a)';
+        CREATE FUNCTION is_fine(a text) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN digits(a) > 0; END';
+        CREATE TABLE no_path (id int PRIMARY KEY, number text CHECK (is_fine(number)))";
+    sql::query(primary, tables).await?;
+    let refused = start_upgrade(&fixture, new, &["-o", "json"])
+        .await
+        .err()
+        .context("the plan must block")?;
+    let refused = format!("{refused:#}");
+    for table in ["no_index", "generated_key", "no_equality", "no_path"] {
+        ensure!(
+            refused.contains(&format!("postgres: bad.{table}: ")),
+            "{table}: {refused}"
+        );
+    }
+    sql::query(primary, "DROP SCHEMA bad CASCADE").await?;
+    // Version 17 removed this function.
+    let removed = "CREATE VIEW writes AS SELECT pg_stat_get_buf_written_backend();
+                   CREATE ROLE tester LOGIN PASSWORD 'secret'; GRANT ALL ON a TO tester";
+    sql::query(primary, removed).await?;
+    let (to, bin_dir) = (
+        lab::binaries::major_version(new).to_string(),
+        new.display().to_string(),
+    );
+    let rehearse = [
+        "upgrade",
+        "plan",
+        "--rehearse",
+        "--to",
+        &to,
+        "--bin-dir",
+        &bin_dir,
+    ];
+    let plan = String::from_utf8(fixture.cluster.pgctl(&rehearse).await?.stdout)?;
+    ensure!(
+        plan.contains("pg_stat_get_buf_written_backend() does not exist"),
+        "{plan}"
+    );
+    sql::query(primary, "DROP VIEW writes").await?;
+    fixture.cluster.pgctl_ok(&rehearse).await?;
+    let refused = start_upgrade(&fixture, new, &["--preview-role", "postgres"]).await.err();
+    ensure!(format!("{refused:?}").contains("is privileged"), "{refused:?}");
+    start_upgrade(&fixture, new, &["--preview-role", "tester"]).await?;
+    wait_for_phase(&fixture, "following").await?;
+    wait_until(
+        "the preview role can read on the new standby only",
+        RECOVERY_TIMEOUT,
+        || async {
+            let mut outputs = String::new();
+            for server in new_servers(&fixture.cluster.pg_addresses()) {
+                let output = tokio::process::Command::new(new.join("psql"))
+                    .args(["-AtX", "-c", "SELECT pg_is_in_recovery(), count(*) FROM a"])
+                    .arg(format!(
+                        "host={} port={} dbname=postgres user=tester password=secret",
+                        server.ip(),
+                        server.port()
+                    ))
+                    .output();
+                outputs += &String::from_utf8(output.await?.stdout)?;
+            }
+            ensure!(outputs == "t|0\n", "{outputs}");
+            Ok(())
+        },
+    )
+    .await?;
+
+    let on_the_subscriber = |query: &str| {
+        let mut results = fixture
+            .cluster
+            .data_nodes()
+            .map(|node| query_via_socket(&lab, node, primary.port() + 1, query));
+        results
+            .find_map(Result::ok)
+            .context("no new server accepts writes")
+    };
+    on_the_subscriber("INSERT INTO a VALUES (1)")?;
+    sql::query(primary, "INSERT INTO a VALUES (1)").await?;
+    let until_failing = async |failing: u8| {
+        wait_until("the status and the metrics agree", RECOVERY_TIMEOUT, || async {
+            let status = upgrade_status(&fixture).await?;
+            let error = status["upgrade"]["error"].as_str().context("an error field")?;
+            ensure!(error.contains("\"public.a\"") == (failing == 1), "{status}");
+            let metrics = fixture.cluster.node(&fixture.first_primary).http("/metrics").await?.body;
+            let mut lines = metrics
+                .lines()
+                .filter(|line| line.starts_with("pgctl_upgrade_replication_failing{"));
+            ensure!(
+                lines.any(|line| line.ends_with(&format!(" {failing}"))),
+                "{metrics}"
+            );
+            Ok(())
+        })
+        .await
+    };
+    until_failing(1).await?;
+    on_the_subscriber("DELETE FROM a")?;
+    until_failing(0).await?;
+
+    // A persistent error pauses the upgrade.
+    on_the_subscriber("INSERT INTO a VALUES (2)")?;
+    sql::query(primary, "INSERT INTO a VALUES (2)").await?;
+    wait_until("replication is stopped", RECOVERY_TIMEOUT, || async {
+        let status = upgrade_status(&fixture).await?.to_string();
+        ensure!(
+            status.contains("paused while replication fails in table"),
+            "{status}"
+        );
+        Ok(())
+    })
+    .await?;
+    ensure!(
+        on_the_subscriber("DELETE FROM a WHERE id = 2; SELECT bool_or(subenabled) FROM pg_subscription")?
+            .ends_with('f')
+    );
+    fixture.cluster.pgctl_ok(&["upgrade", "resume"]).await?;
+    until_failing(0).await?;
+    wait_until("the row arrives", RECOVERY_TIMEOUT, || async {
+        ensure!(on_the_subscriber("SELECT count(*) FROM a WHERE id = 2")? == "1");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_converted_by_pg_upgrade_replaces_the_old_one() -> Result<()> {
+    let (old, new) = &two_versions()?;
+    let lab = Lab::with_hosts()?;
+    let repository = create_repository_dir(&lab)?;
+    let configure = |cluster| upgradable_cluster(cluster, old).repository(&repository);
+    let fixture = Fixture::start(&lab, "converted", configure).await?;
+    start_upgrade(&fixture, new, &["--replace", "--pg-upgrade"]).await?;
+    wait_for_phase(&fixture, "ready").await?;
+    fixture
+        .cluster
+        .pgctl_ok(&["config", "set", "postgres.work_mem=77MB"])
+        .await?;
+    switch_clusters(&fixture, "cutover", "switched").await?;
+    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .cluster
+        .pgctl_ok(&["upgrade", "finish", "--yes"])
+        .await
+        .with_context(|| logs(&fixture))?;
+    ensure_replaced(&fixture).await?;
+    let last = writable_server(&fixture.cluster.pg_addresses()).await?;
+    ensure!(sql::value(last, "SHOW work_mem").await? == "77MB");
+    let verdict = verify(last, &fixture.writer.stop().await).await?;
+    ensure!(verdict.is_clean(), "{verdict:?}");
+    Ok(())
+}

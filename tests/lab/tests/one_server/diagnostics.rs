@@ -1,0 +1,152 @@
+//! Tests `pgctl audit`, `doctor`, `ping` and `dsn` against a real server. Every check must run, and must detect its
+//! problem.
+
+use crate::plain::PlainServer;
+use anyhow::{Context, Result, ensure};
+use lab::{Lab, binaries, sql};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::process::{Command, Output};
+
+fn pgctl(args: &[&str]) -> Result<Output> {
+    let output = Command::new(binaries::pgctl_binary("pgctl")?).args(args).output();
+    output.with_context(|| format!("cannot run pgctl {}", args.join(" ")))
+}
+
+/// Runs a command against the server and returns the IDs of its findings. Fails if any check could not run.
+fn finding_ids(command: &str, server: &PlainServer) -> Result<BTreeSet<String>> {
+    let conninfo = format!(
+        "host={} port={} user=postgres",
+        server.address.ip(),
+        server.address.port()
+    );
+    let output = pgctl(&[command, &conninfo, "-o", "json"])?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let report: Value = serde_json::from_slice(&output.stdout).with_context(|| stderr.into_owned())?;
+    ensure!(report["unanswered"] == Value::Array(Vec::new()), "{report:#}");
+    let findings = report["findings"].as_array().context("a list")?;
+    let ids = findings.iter().filter_map(|finding| finding["id"].as_str());
+    Ok(ids.map(str::to_owned).collect())
+}
+
+#[tokio::test]
+async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut server = PlainServer::new(&lab, "checked").await?;
+    ensure!(
+        finding_ids("doctor", &server)?.is_empty(),
+        "{:?}",
+        finding_ids("doctor", &server)?
+    );
+    let before = finding_ids("audit", &server)?;
+    for expected in ["hba-trust", "hba-everywhere", "no-pgaudit"] {
+        ensure!(before.contains(expected), "{expected}: {before:?}");
+    }
+
+    // The agent's entries on a standby cluster. The audit reads the file, so the server needs no reload.
+    let entries = [
+        "replication site",
+        "all site",
+        "all pgctl_upgrade",
+        "postgres site",
+    ]
+    .map(|entry| format!("host {entry} all scram-sha-256\n"))
+    .concat();
+    let file = server.data_dir().join("pg_hba.conf");
+    let original = std::fs::read(&file)?;
+    std::fs::write(&file, &entries)?;
+    let managed = finding_ids("audit", &server)?;
+    ensure!(!managed.iter().any(|id| id.starts_with("hba-")), "{managed:?}");
+    // Only the agent's fallback follows a comment at this position.
+    let rejects = "local closed all reject\nhost closed all all reject\n";
+    for (comment, rollout, expected) in [
+        ("# fallback\n", "", "hba-fallback"),
+        ("# fallback\n", "local all owner peer\n", "hba-fallback"),
+        ("", "", "hba-everywhere"),
+        ("", "local all owner peer\n", "hba-everywhere"),
+    ] {
+        std::fs::write(
+            &file,
+            format!("{entries}{comment}{rejects}{rollout}host all all all scram-sha-256\n"),
+        )?;
+        let mut ids = finding_ids("audit", &server)?;
+        ids.retain(|id| id.starts_with("hba-"));
+        ensure!(
+            ids == BTreeSet::from([expected.to_owned()]),
+            "{expected}: {ids:?}"
+        );
+    }
+    std::fs::write(&file, original)?;
+
+    for statement in [
+        "CREATE ROLE boss SUPERUSER LOGIN",
+        "SET password_encryption = md5; CREATE ROLE old LOGIN PASSWORD 'x'",
+        "CREATE FUNCTION f() RETURNS int LANGUAGE sql SECURITY DEFINER AS 'SELECT 1'",
+        "GRANT CREATE ON SCHEMA public TO PUBLIC",
+        "CREATE EXTENSION dblink",
+        "CREATE SEQUENCE s AS smallint; SELECT setval('s', 32000)",
+        "CREATE TABLE t WITH (autovacuum_enabled = off) AS SELECT 1 AS a FROM generate_series(1, 200000); UPDATE t SET a = 1",
+        "ALTER SYSTEM SET autovacuum = off",
+        "ALTER SYSTEM SET max_connections = 50",
+        "SELECT pg_reload_conf()",
+    ] {
+        sql::query(server.address, statement)
+            .await
+            .with_context(|| statement.to_owned())?;
+    }
+    let unique = sql::query(server.address, "CREATE UNIQUE INDEX CONCURRENTLY i ON t (a)").await;
+    ensure!(unique.is_err(), "all rows are the same");
+    let hba = "host all all 10.0.0.0/8 md5\nhost all all 10.0.0.0/8 scram-sha-256\nhost all all all trust\nhost nonsense\n";
+    std::fs::write(server.data_dir().join("pg_hba.conf"), hba)?;
+
+    let after = finding_ids("audit", &server)?;
+    for expected in [
+        "hba-error",
+        "hba-never-reached",
+        "hba-weak",
+        "superusers",
+        "password-md5",
+        "password-endless",
+        "public-create",
+        "definer-path",
+        "extensions",
+    ] {
+        ensure!(
+            after.contains(expected) && !before.contains(expected),
+            "{expected}: {before:?}, {after:?}"
+        );
+    }
+    let after = finding_ids("doctor", &server)?;
+    for expected in [
+        "invalid-index",
+        "dead-rows",
+        "sequence-end",
+        "autovacuum-off",
+        "restart-pending",
+    ] {
+        ensure!(after.contains(expected), "{expected}: {after:?}");
+    }
+
+    let address = format!("postgresql://{}/app", server.address);
+    ensure!(
+        pgctl(&["ping", &address])?.status.code() == Some(0),
+        "it takes connections"
+    );
+    server.host.power_off()?;
+    ensure!(
+        pgctl(&["ping", &address])?.status.code() == Some(2),
+        "ping should report no response"
+    );
+    ensure!(
+        pgctl(&["ping", "host"])?.status.code() == Some(3),
+        "it is no connection string"
+    );
+    let parsed = pgctl(&["dsn", "parse", &address, "-o", "json"])?;
+    let parsed: Value = serde_json::from_slice(&parsed.stdout)?;
+    ensure!(parsed["options"]["dbname"] == "app", "{parsed}");
+    ensure!(
+        pgctl(&["dsn", "parse", "host"])?.status.code() == Some(2),
+        "libpq refuses it"
+    );
+    Ok(())
+}

@@ -1,0 +1,217 @@
+//! Handles one HTTP request.
+
+use crate::{Behavior, Operation, Inner};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::http::response::Builder;
+use hyper::{Method, Request, Response, StatusCode};
+use std::collections::BTreeSet;
+use std::fmt::Write;
+
+type HttpResponse = Response<Full<Bytes>>;
+
+/// A fixed modification time, in HTTP and ISO 8601 format. No test depends on it.
+const MODIFIED: (&str, &str) = ("Sat, 21 Nov 2026 00:00:00 GMT", "2026-11-21T00:00:00.000Z");
+
+pub(crate) async fn handle_request(inner: &Inner, request: Request<Incoming>) -> Result<HttpResponse, hyper::Error> {
+    let (head, body) = request.into_parts();
+    let body = body.collect().await?.to_bytes();
+    let path = percent_decode(head.uri.path().trim_start_matches('/'));
+    let query = head.uri.query().unwrap_or_default();
+    let bucket = path.split('/').next().unwrap_or_default().to_owned();
+    let bulk = head.method == Method::POST && query.starts_with("delete");
+    let (operation, key) = match head.method {
+        Method::PUT => (Operation::Put, path),
+        Method::DELETE => (Operation::Delete, path),
+        _ if bulk => (Operation::Delete, path),
+        _ if query.contains("list-type=2") => {
+            let prefix = parameter(query, "prefix").unwrap_or_default();
+            (Operation::List, format!("{bucket}/{prefix}"))
+        }
+        _ => (Operation::Get, path),
+    };
+    let behavior = inner.behavior_for(operation, &key);
+    match behavior {
+        Behavior::Refuse(status) => return Ok(error(status)),
+        Behavior::Delay(time) => tokio::time::sleep(time).await,
+        Behavior::Hang => std::future::pending::<()>().await,
+        _ => {}
+    }
+    let if_absent = head.headers.get("if-none-match").is_some_and(|it| it == "*")
+        || head
+            .headers
+            .get("x-goog-if-generation-match")
+            .is_some_and(|it| it == "0");
+    let response = match operation {
+        Operation::Put => put(inner, &key, body, if_absent, behavior),
+        Operation::Get => {
+            let range = head.headers.get("range").and_then(|it| it.to_str().ok());
+            get(inner, &key, range, head.method == Method::HEAD, behavior)
+        }
+        Operation::Delete if bulk => delete_many(inner, &bucket, &String::from_utf8_lossy(&body)),
+        Operation::Delete => {
+            let existed = inner.objects().remove(&key).is_some();
+            Response::builder()
+                .status(if existed { 204 } else { 404 })
+                .or_500(Bytes::new())
+        }
+        Operation::List => list(inner, &bucket, &key, parameter(query, "delimiter").is_some()),
+    };
+    Ok(if behavior == Behavior::LoseResponse {
+        error(500)
+    } else {
+        response
+    })
+}
+
+fn put(inner: &Inner, key: &str, body: Bytes, if_absent: bool, behavior: Behavior) -> HttpResponse {
+    let mut objects = inner.objects();
+    if behavior == Behavior::ClaimExists || (if_absent && objects.contains_key(key)) {
+        return error(412);
+    }
+    match behavior {
+        Behavior::DropWrite => {}
+        Behavior::KeepHalf => {
+            objects.insert(key.to_owned(), body.slice(0..body.len() / 2));
+        }
+        _ => {
+            objects.insert(key.to_owned(), body);
+        }
+    }
+    with_object_headers(Response::builder()).or_500(Bytes::new())
+}
+
+fn get(inner: &Inner, key: &str, range: Option<&str>, head: bool, behavior: Behavior) -> HttpResponse {
+    let Some(object) = inner.objects().get(key).cloned() else {
+        return error(404);
+    };
+    let mut object = object;
+    if behavior == Behavior::Corrupt && !object.is_empty() {
+        let mut changed = object.to_vec();
+        let middle = changed.len() / 2;
+        changed[middle] ^= 1;
+        object = changed.into();
+    }
+    let size = object.len();
+    let bounds = range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+    let Some((first, last)) = bounds else {
+        let length = with_object_headers(Response::builder()).header("content-length", size);
+        return length.or_500(if head { Bytes::new() } else { object });
+    };
+    let first: usize = first.parse().unwrap_or(0);
+    let last = last.parse().unwrap_or(usize::MAX).min(size.saturating_sub(1));
+    if first > last || first >= size {
+        return error(416);
+    }
+    with_object_headers(Response::builder())
+        .status(StatusCode::PARTIAL_CONTENT)
+        .header("content-range", format!("bytes {first}-{last}/{size}"))
+        .or_500(object.slice(first..=last))
+}
+
+fn delete_many(inner: &Inner, bucket: &str, body: &str) -> HttpResponse {
+    let mut document = String::from("<DeleteResult>");
+    for fragment in body.split("<Key>").skip(1) {
+        let key = fragment.split("</Key>").next().unwrap_or_default();
+        inner.objects().remove(&format!("{bucket}/{key}"));
+        let _ = write!(document, "<Deleted><Key>{key}</Key></Deleted>");
+    }
+    xml(document + "</DeleteResult>")
+}
+
+fn list(inner: &Inner, bucket: &str, prefix: &str, delimited: bool) -> HttpResponse {
+    let mut document = String::from("<ListBucketResult><IsTruncated>false</IsTruncated>");
+    let mut common_prefixes = BTreeSet::new();
+    let bucket_prefix_len = bucket.len() + 1;
+    for (key, object) in inner.objects().range(prefix.to_owned()..) {
+        let Some(rest) = key.strip_prefix(prefix) else {
+            break;
+        };
+        match rest.find('/').filter(|_| delimited) {
+            Some(at) => {
+                common_prefixes.insert(key[bucket_prefix_len..prefix.len() + at + 1].to_owned());
+            }
+            None => {
+                let _ = write!(
+                    document,
+                    "<Contents><Key>{}</Key><LastModified>{}</LastModified><Size>{}</Size><ETag>\"x\"</ETag></Contents>",
+                    &key[bucket_prefix_len..],
+                    MODIFIED.1,
+                    object.len()
+                );
+            }
+        }
+    }
+    for common_prefix in common_prefixes {
+        let _ = write!(document, "<CommonPrefixes><Prefix>{common_prefix}</Prefix></CommonPrefixes>");
+    }
+    xml(document + "</ListBucketResult>")
+}
+
+fn xml(text: String) -> HttpResponse {
+    Response::builder()
+        .header("content-type", "application/xml")
+        .or_500(text.into())
+}
+
+fn error(status: u16) -> HttpResponse {
+    let code = match status {
+        404 => "NoSuchKey",
+        412 => "PreconditionFailed",
+        503 => "SlowDown",
+        507 => "InsufficientStorage",
+        _ => "InternalError",
+    };
+    let text = format!("<Error><Code>{code}</Code><Message>as it was told</Message></Error>");
+    Response::builder().status(status).or_500(text.into())
+}
+
+fn with_object_headers(builder: Builder) -> Builder {
+    builder
+        .header("etag", "\"x\"")
+        .header("last-modified", MODIFIED.0)
+}
+
+trait Or500 {
+    fn or_500(self, body: Bytes) -> HttpResponse;
+}
+
+impl Or500 for Builder {
+    fn or_500(self, body: Bytes) -> HttpResponse {
+        self.body(Full::new(body)).unwrap_or_else(|_| {
+            let mut response = Response::new(Full::new(Bytes::new()));
+            *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+            response
+        })
+    }
+}
+
+fn parameter(query: &str, name: &str) -> Option<String> {
+    let value = query
+        .split('&')
+        .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    value.map(percent_decode)
+}
+
+fn percent_decode(text: &str) -> String {
+    let bytes = text.as_bytes();
+    let mut out = Vec::with_capacity(bytes.len());
+    let mut at = 0;
+    while at < bytes.len() {
+        let hex = text
+            .get(at + 1..at + 3)
+            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        match (bytes[at], hex) {
+            (b'%', Some(byte)) => {
+                out.push(byte);
+                at += 3;
+            }
+            (byte, _) => {
+                out.push(byte);
+                at += 1;
+            }
+        }
+    }
+    String::from_utf8_lossy(&out).into_owned()
+}
