@@ -35,51 +35,30 @@
 //! *Invariant:* "archived" is said only when every repository has the file, durably; or when an operator's limit was exceeded
 //! and that is known for good; or when the file is invalid and no recovery needs it.
 
-mod backup_wal_wait;
-mod backup_start;
-mod backups;
-mod command;
-mod counters;
-mod damaged_pages;
-mod discarded_wal;
+mod dump;
+mod restore;
+mod backup;
+mod wal;
 mod drill;
-mod drill_target;
-mod directory_dump;
-mod dumps;
-mod fetch;
-mod fetch_policy;
-mod restore_in_place;
-mod incremental;
 mod repository_ids;
-mod local_wal;
 mod maintenance;
-mod peers;
-mod timeline_check;
-mod push;
-mod ready_queue;
-mod recovery_wal;
-mod rejected_wal;
 mod report;
 mod repositories;
-mod standby_restore;
 mod schedule;
 mod scheduled_jobs;
-mod temp_server;
-mod temp_server_client;
 mod service;
 mod cluster_view;
-mod socket;
 
-pub use command::{socket_path, wal_commands};
+pub use wal::command::{socket_path, wal_commands};
 pub use service::ArchiveService;
 pub use cluster_view::ArchiveView;
 
 use agent_core::view::ArchiveReport;
 use agent_ports::connections::Connector;
 use agent_ports::{BackupSource, Consensus};
-use fetch::Fetcher;
-use push::Pusher;
-use recovery_wal::RecoveryWalSource;
+use wal::fetch::Fetcher;
+use wal::push::Pusher;
+use restore::recovery_wal::RecoveryWalSource;
 use repositories::RepositorySet;
 use repository::{IncarnationKey, Repository, RepositoryConfig};
 use std::collections::BTreeMap;
@@ -125,7 +104,7 @@ pub struct Archive {
     peer_transfers: Arc<Semaphore>,
     repository_set: Arc<RepositorySet>,
     view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
-    backups: backups::BackupTracker,
+    backups: backup::backups::BackupTracker,
     /// Allows one parallel dump at a time.
     parallel_dump_lock: tokio::sync::Mutex<()>,
     /// Allows one restore drill at a time.
@@ -172,8 +151,8 @@ impl Archive {
             .build()?;
         let view: Arc<dyn Fn() -> ArchiveView + Send + Sync> = Arc::new(view);
         let drill_lock = Arc::new(tokio::sync::Mutex::new(()));
-        let (drill_dir, startup_lock) = (temp_server::temp_dir_path(&config), Arc::clone(&drill_lock));
-        let dump_dir = directory_dump::temp_dir_path(&config);
+        let (drill_dir, startup_lock) = (drill::temp_server::temp_dir_path(&config), Arc::clone(&drill_lock));
+        let dump_dir = dump::directory_dump::temp_dir_path(&config);
         runtime.spawn_blocking(move || match os_account::managed::remove_dir_all(&dump_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 tracing::warn!(%error, folder = %dump_dir.display(), "could not remove leftover temporary dump directory");
@@ -183,7 +162,7 @@ impl Archive {
         runtime.spawn_blocking(move || {
             let _guard = startup_lock.blocking_lock();
             // Clean up after an agent that was killed during a drill.
-            if let Err(error) = temp_server::stop_and_remove(&drill_dir) {
+            if let Err(error) = drill::temp_server::stop_and_remove(&drill_dir) {
                 tracing::warn!(
                     error,
                     "could not remove the temporary directory of an earlier restore drill"
@@ -204,7 +183,7 @@ impl Archive {
             Arc::clone(&view),
         ));
         let recovering = Arc::new(RecoveryWalSource::new(Arc::clone(&repository_set), config.data_dir.clone()));
-        runtime.spawn(socket::serve(
+        runtime.spawn(wal::socket::serve(
             config.socket.clone(),
             config.owner,
             Arc::clone(&pusher),
@@ -219,7 +198,7 @@ impl Archive {
             peer_transfers: Arc::new(Semaphore::new(MAX_PEER_TRANSFERS)),
             repository_set,
             view,
-            backups: backups::BackupTracker::default(),
+            backups: backup::backups::BackupTracker::default(),
             parallel_dump_lock: tokio::sync::Mutex::default(),
             drill_lock,
             recovering,
@@ -260,12 +239,12 @@ impl Archive {
     ) -> watch::Receiver<ArchiveReport> {
         if let Some(runtime) = self.runtime.handle() {
             runtime.spawn(report::run(Arc::downgrade(self)));
-            runtime.spawn(discarded_wal::run(Arc::downgrade(self), Arc::clone(consensus)));
-            runtime.spawn(counters::publish_events(
+            runtime.spawn(wal::discarded_wal::run(Arc::downgrade(self), Arc::clone(consensus)));
+            runtime.spawn(wal::counters::publish_events(
                 Arc::downgrade(self),
                 Arc::clone(consensus),
             ));
-            let end_reporter = recovery_wal::report_unreached_target(Arc::downgrade(self), Arc::clone(consensus));
+            let end_reporter = restore::recovery_wal::report_unreached_target(Arc::downgrade(self), Arc::clone(consensus));
             runtime.spawn(end_reporter);
             for kind in agent_core::cluster::JobKind::ALL {
                 let jobs = scheduled_jobs::JobExecutor {

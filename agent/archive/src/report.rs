@@ -1,6 +1,6 @@
 //! Builds this node's archive report, which the cluster uses to assign backups and for metrics.
 
-use super::{Archive, ready_queue};
+use super::{Archive, wal::ready_queue};
 use agent_core::time::WallTime;
 use agent_core::view::Recoverable;
 use agent_ports::wall_time::now;

@@ -1,8 +1,8 @@
 //! Runs the scheduled jobs that are assigned to this node, and reports their results.
 
-use super::backups::{self, ScheduledBackup};
+use super::backup::backups::{self, ScheduledBackup};
 use super::maintenance::{self, VerifyOutcome};
-use super::{Archive, drill, dumps, incremental};
+use super::{Archive, drill, dump::dumps, backup::incremental};
 use agent_core::cluster::{
     ClusterState, Command, DrilledBackup, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, JobStep,
     ProcedureKey, ProcedureKind, StepError, next_job_step,

@@ -1,11 +1,11 @@
 //! The archive's gRPC service, which `pgctl` and the other agents call.
 
-use super::backups::{self, Busy};
+use super::backup::backups::{self, Busy};
 use super::drill::{self, DrillResult};
-use super::drill_target::DrillTarget;
-use super::dumps::{self, DumpOptions};
+use super::drill::drill_target::DrillTarget;
+use super::dump::dumps::{self, DumpOptions};
 use super::scheduled_jobs::{self, JobResult};
-use super::{Archive, discarded_wal, restore_in_place, local_wal, ready_queue, schedule};
+use super::{Archive, wal::discarded_wal, restore::restore_in_place, wal::local_wal, wal::ready_queue, schedule};
 use agent_core::cluster::JobKind;
 use agent_core::units::Size;
 use agent_ports::Consensus;

@@ -4,11 +4,11 @@
 //! content is permanently lost is reinitialized with a new ID, and its marker lists the IDs that it replaces. Agents
 //! that expect one of those IDs switch to the new repository, and reject the old disk if it reappears.
 
-use crate::cipher::random_name;
+use crate::format::cipher::random_name;
 use crate::config::RepositoryConfig;
-use crate::envelope::{self, HEADER_MAX};
+use crate::format::envelope::{self, HEADER_MAX};
 use crate::error::Error;
-use crate::layout::MARKER;
+use crate::format::layout::MARKER;
 use crate::repository::{FORMAT, RepositoryMarker, read_marker};
 use crate::store::Store;
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! The configuration of a repository: one `[[repository]]` entry.
 
-use crate::bucket::{Azure, Gcs, S3};
-use crate::codec::Codec;
+use crate::store::bucket::{Azure, Gcs, S3};
+use crate::format::codec::Codec;
 use crate::retention::RetentionPolicy;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;

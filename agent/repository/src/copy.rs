@@ -12,15 +12,15 @@
 //! An interrupted copy can be repeated, and skips the objects already copied. Data keys, retention markers, quarantined
 //! objects and ownership records are specific to each repository and are not copied.
 
-use crate::backup_metadata::{BackupMetadata, readable_backups};
+use crate::backup::backup_metadata::{BackupMetadata, readable_backups};
 use crate::dump::Dump;
-use crate::envelope::Kind;
+use crate::format::envelope::Kind;
 use crate::error::Error;
-use crate::layout::IncarnationKey;
+use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
-use crate::finish_backup::publish_metadata;
-use crate::wal_name::Segment;
+use crate::backup::finish_backup::publish_metadata;
+use crate::wal::wal_name::Segment;
 use futures::StreamExt;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -449,7 +449,7 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
     }
 }
 
-fn part_keys_and_hashes(parts: &[crate::backup_metadata::Part], key: impl Fn(usize) -> String) -> Vec<(String, String)> {
+fn part_keys_and_hashes(parts: &[crate::backup::backup_metadata::Part], key: impl Fn(usize) -> String) -> Vec<(String, String)> {
     let numbered = parts.iter().enumerate();
     numbered
         .map(|(number, part)| (key(number), part.hash.clone()))
@@ -459,8 +459,8 @@ fn part_keys_and_hashes(parts: &[crate::backup_metadata::Part], key: impl Fn(usi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup_metadata::tests::entry;
-    use crate::inventory::tests::MIB;
+    use crate::backup::backup_metadata::tests::entry;
+    use crate::wal::inventory::tests::MIB;
 
     #[test]
     fn copies_newest_chain_first_with_its_wal() {

@@ -1,6 +1,6 @@
 //! The error type of repository operations.
 
-use crate::encryption::KeyProblem;
+use crate::format::encryption::KeyProblem;
 use agent_core::units::HumanDuration;
 use std::io::ErrorKind;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! What lies in a repository, for whoever finds one.
 
-use crate::ballast::BALLAST;
+use crate::store::ballast::BALLAST;
 use crate::config::{StoreLocation, RepositoryConfig};
-use crate::encryption::{read_plain, recorded_key};
+use crate::format::encryption::{read_plain, recorded_key};
 use crate::error::Error;
-use crate::keys::{self, WrappedKey};
-use crate::layout::{IncarnationKey, MARKER};
+use crate::format::keys::{self, WrappedKey};
+use crate::format::layout::{IncarnationKey, MARKER};
 use crate::owner::Owner;
 use crate::repository::read_marker;
 use crate::store::{ListedObject, Store};

@@ -1,12 +1,12 @@
 //! Records which cluster owns an incarnation. A restored copy has the same system identifier as its source, and may be
 //! bootstrapped under the same cluster name. It must not archive into the source's incarnation.
 
-use crate::envelope::Kind;
+use crate::format::envelope::Kind;
 use crate::error::Error;
-use crate::layout::IncarnationKey;
+use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::CreateOutcome;
-use crate::succession::successors;
+use crate::retention::succession::successors;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 

@@ -2,12 +2,12 @@
 //!
 //! Invariant: [`Error::Missing`] is returned only if the store still has this repository's marker.
 
-use crate::cipher::{Secret, random_name};
+use crate::format::cipher::{Secret, random_name};
 use crate::config::RepositoryConfig;
-use crate::envelope::{self, HEADER_MAX, Header, Kind, Encoding};
+use crate::format::envelope::{self, HEADER_MAX, Header, Kind, Encoding};
 use crate::error::Error;
-use crate::keys::{self, WrappedKey};
-use crate::layout::{IncarnationKey, MARKER};
+use crate::format::keys::{self, WrappedKey};
+use crate::format::layout::{IncarnationKey, MARKER};
 use crate::store::{CreateOutcome, ListedObject, Store};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -184,7 +184,7 @@ impl Repository {
     /// # Errors
     /// The store does not list.
     pub async fn all_lines(&self) -> Result<Vec<IncarnationKey>, Error> {
-        crate::rekey::all_lines(&self.store).await
+        crate::format::rekey::all_lines(&self.store).await
     }
 
     pub(crate) fn key_id(&self) -> Option<String> {
@@ -308,7 +308,7 @@ impl Repository {
             // A data key is already wrapped, and must be readable without another data key.
             Kind::Key => Encoding::plain(),
             Kind::Backup | Kind::History | Kind::Label | Kind::Pin | Kind::Mark | Kind::Evidence => Encoding {
-                codec: crate::codec::Codec::None,
+                codec: crate::format::codec::Codec::None,
                 ..encoding
             },
             Kind::Segment | Kind::Partial | Kind::Part | Kind::Manifest => encoding,

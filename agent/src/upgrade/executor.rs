@@ -1,11 +1,11 @@
 //! The steps of an upgrade by logical replication, on the old cluster's primary.
 
-use super::health::ReplicationStatus;
+use super::replication::health::ReplicationStatus;
 use super::replication::{self, SubscriptionStart, ReplicationLink};
 use super::primary::{Primary, query_without_timeout, connect, fetch_new_cluster};
-use super::schema::{self, Database, ClientPrograms};
+use super::replication::schema::{self, Database, ClientPrograms};
 use super::service::set_new_cluster_admission;
-use super::{Upgrades, find_bin_dir, disk_space, cleanup, cutover_database, not_valid_constraints};
+use super::{Upgrades, find_bin_dir, plan::disk_space, finish::cleanup, cutover::cutover_database, cutover::not_valid_constraints};
 use agent_core::cluster::{
     ClusterState, ProcedureKind, StepError, Upgrade, UpgradeCommand, UpgradeHealth, UpgradeRequest, UpgradePhase,
     WorkUnit,
@@ -174,7 +174,7 @@ impl UpgradeExecutor<'_> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
         // After a rollback, the slots can survive such a failover. Without them, every database is copied again.
-        if super::continuity::lost_commits_since(&old, self.upgrade.phase_since) {
+        if super::replication::continuity::lost_commits_since(&old, self.upgrade.phase_since) {
             for database in &databases {
                 replication::drop_slot(&old.open(&database.name).await?, database).await?;
             }
@@ -262,7 +262,7 @@ impl UpgradeExecutor<'_> {
         self.release_poolers(self.upgrade);
         let databases = self.databases(&old).await?;
         cutover_database::reverse_replication(&new, &old, &databases).await?;
-        let diverged = super::continuity::lost_commits_since(&new, self.upgrade.phase_since);
+        let diverged = super::replication::continuity::lost_commits_since(&new, self.upgrade.phase_since);
         for database in &databases {
             let link = ReplicationLink {
                 from: &new,
@@ -359,7 +359,7 @@ impl UpgradeExecutor<'_> {
     }
 }
 
-/// Chooses the commit mode of each subscription: see [`super::continuity`].
+/// Chooses the commit mode of each subscription: see [`crate::upgrade::replication::continuity`].
 async fn adapt_commits(from: &Primary, to: &Primary, databases: &[Database]) -> Result<ReplicationStatus, String> {
     let mut replication = ReplicationStatus::Current;
     // Each database takes a connection on both primaries.

@@ -32,47 +32,21 @@
 //!   one's. A cutover is therefore a single entry in one log.
 //! * The node loop, the lease and promotions never wait for this module.
 
-mod bin_dir;
-mod file_copy;
-mod capacity;
-mod check_queries;
-mod checks;
-mod compare;
-mod continuity;
+mod finish;
+mod new_cluster;
+mod plan;
 mod executor;
-mod extension_rows;
-mod final_backup;
-mod forwarding;
-mod reconcile;
-mod health;
 mod pg_upgrade;
-mod inheritance;
-mod persistent_error;
 mod replication;
-mod new_agent;
-mod node_file;
-mod preflight;
 mod primary;
-mod logical_slots;
-mod rehearsal;
-mod replacement;
-mod disk_space;
-mod schema;
-mod sequences;
 mod service;
 mod cutover;
-mod slot_copies;
 mod steps;
-mod cleanup;
-mod transfer_mode;
-mod cutover_database;
-mod not_valid_constraints;
-mod wal_marker;
 
-pub use forwarding::forward_ports;
-pub use new_agent::NewAgentRequest;
-pub use node_file::{PredecessorInfo, NodeFile};
-pub use replacement::{Replaced, retire_old_server};
+pub use new_cluster::forwarding::forward_ports;
+pub use new_cluster::new_agent::NewAgentRequest;
+pub use new_cluster::node_file::{PredecessorInfo, NodeFile};
+pub use finish::replacement::{Replaced, retire_old_server};
 pub use service::UpgradeService;
 
 use crate::integrations::Poolers;
@@ -112,7 +86,7 @@ pub struct Upgrades {
     /// Returns the poolers, which are paused during a cutover.
     pub poolers: Box<dyn Fn() -> Option<Arc<Poolers>> + Send + Sync>,
     pub meters: agent_runner::Meters,
-    pub persistent_error: persistent_error::PersistentError,
+    pub persistent_error: replication::persistent_error::PersistentError,
 }
 
 impl Upgrades {

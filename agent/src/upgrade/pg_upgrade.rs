@@ -5,7 +5,7 @@
 //! directory once it is complete.
 
 use super::executor::UpgradeExecutor;
-use super::reconcile::Difference;
+use super::cutover::reconcile::Difference;
 use super::primary::fetch_new_cluster;
 use super::find_bin_dir;
 use agent_core::cluster::{StepError, TransferMode, UPGRADE_GATE_LEVEL, UpgradeRequest, UpgradePhase};
@@ -96,7 +96,7 @@ impl UpgradeExecutor<'_> {
             if self.state.level >= UPGRADE_GATE_LEVEL {
                 differences.extend(self.subscriptions_that_stop().await?);
             }
-            super::reconcile::require_accepted(self.upgrade, &differences)?;
+            super::cutover::reconcile::require_accepted(self.upgrade, &differences)?;
             let local_member = cluster
                 .members
                 .iter()

@@ -1,8 +1,8 @@
 //! Locates the primary of either cluster, and opens sessions with it.
 
 use super::Upgrades;
-use super::continuity::Promotion;
-use super::node_file::with_port_offset;
+use super::replication::continuity::Promotion;
+use super::new_cluster::node_file::with_port_offset;
 use crate::config::HostPort;
 use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
 use agent_core::redact::Secret;

@@ -1,10 +1,10 @@
 //! The gRPC services for upgrades: one for `pgctl`, and one between the agents of the two clusters.
 
-use super::node_file::{with_port_offset, new_cluster_name};
-use super::preflight::{PassedPlan, reject_blocked};
+use super::new_cluster::node_file::{with_port_offset, new_cluster_name};
+use super::plan::preflight::{PassedPlan, reject_blocked};
 use super::primary::{Primary, connect};
-use super::transfer_mode::parse_transfer;
-use super::{PROPOSAL_TIMEOUT, Upgrades, checks, compare, new_agent};
+use super::plan::transfer_mode::parse_transfer;
+use super::{PROPOSAL_TIMEOUT, Upgrades, plan::checks, replication::compare, new_cluster::new_agent};
 use agent_core::cluster::{
     ClientAdmission, ClusterState, Command, FEATURE_LEVEL, Predecessor, ProcedureKind, Rejected, TransferMode,
     UPGRADE_GATE_LEVEL, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeOptions, UpgradeRequest, UpgradeUpdate,
@@ -102,7 +102,7 @@ impl UpgradeService {
         let bin_dir = if is_admin || bin_dir.is_empty() {
             bin_dir
         } else {
-            super::bin_dir::require_trusted(bin_dir, server.server_account()).await?
+            super::plan::bin_dir::require_trusted(bin_dir, server.server_account()).await?
         };
         let reply = checks::plan(
             server,

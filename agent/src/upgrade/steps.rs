@@ -1,7 +1,7 @@
 //! Connects the upgrade's step function and its steps to the runner.
 
 use super::executor::UpgradeExecutor;
-use super::{Upgrades, disk_space};
+use super::{Upgrades, plan::disk_space};
 use agent_core::cluster::{
     ClusterState, ProcedureKey, ProcedureKind, StepError, UpgradePhase, UpgradeStep, next_upgrade_step,
 };

@@ -1,9 +1,9 @@
 //! Crash tests for writing a backup to two repositories, and for finishing a backup whose metadata reached only one.
 
 use super::*;
-use crate::expiry::expire;
+use crate::retention::expiry::expire;
 use crate::retention::{RetentionPeriod, RetentionPolicy};
-use crate::finish_backup::finish_backup;
+use crate::backup::finish_backup::finish_backup;
 
 const DAY: i64 = 86_400_000;
 

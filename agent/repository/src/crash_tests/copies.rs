@@ -3,7 +3,7 @@
 use super::dumps::{dump, verified_dump_ids};
 use super::*;
 use crate::copy::copy;
-use crate::pins::{Pin, pin, pins};
+use crate::retention::pins::{Pin, pin, pins};
 use crate::verify::{Finding, DefectKind};
 
 const CONTENT: &[u8] = b"a database";

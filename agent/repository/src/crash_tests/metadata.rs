@@ -1,11 +1,11 @@
 //! Crash tests for rewrapping data keys, repairing objects, and writing pins, owners and records of discarded WAL.
 
 use super::*;
-use crate::cipher::Secret;
-use crate::discarded_wal::{DiscardedWal, discarded_wal_records, record_discarded_wal};
-use crate::pins::{Pin, pin, pins, unpin};
+use crate::format::cipher::Secret;
+use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records, record_discarded_wal};
+use crate::retention::pins::{Pin, pin, pins, unpin};
 use crate::owner::{Owner, claim, owner, take_over};
-use crate::rekey::rekey_in;
+use crate::format::rekey::rekey_in;
 use crate::store::Store;
 use crate::verify::repair;
 use bytes::Bytes;
@@ -239,7 +239,7 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
         !writer.ensure_data_key(&incarnation()).await.expect("is looked at"),
         "it is there"
     );
-    writer.delete(crate::layout::MARKER).await.expect("is deleted");
+    writer.delete(crate::format::layout::MARKER).await.expect("is deleted");
     let emptied = writer.ensure_data_key(&incarnation()).await;
     assert!(matches!(emptied, Err(Error::WrongRepository { .. })), "{emptied:?}");
 }

@@ -2,12 +2,12 @@
 //! restorable, and so must every reported restore window.
 
 use super::*;
-use crate::backup_metadata::tests::entry;
-use crate::backup_metadata::{BackupMetadata, complete_backups};
-use crate::inventory::tests::MIB;
-use crate::inventory::{Inventory, SegmentRange};
-use crate::pins::{Pin, DrillProof};
-use crate::restore_plan::{RecoveryTarget, plan};
+use crate::backup::backup_metadata::tests::entry;
+use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
+use crate::wal::inventory::tests::MIB;
+use crate::wal::inventory::{Inventory, SegmentRange};
+use crate::retention::pins::{Pin, DrillProof};
+use crate::restore::restore_plan::{RecoveryTarget, plan};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -360,7 +360,7 @@ fn check_seed(seed: u64) {
             .iter()
             .find(|entry| entry.id == window.backups[0])
             .expect("a backup");
-        let to = crate::wal_name::Segment::parse(&window.to)
+        let to = crate::wal::wal_name::Segment::parse(&window.to)
             .expect("a name")
             .number(MIB);
         for number in from.stop.0 / MIB..=to {

@@ -13,6 +13,10 @@
 //!   drill are always kept.
 //! * All ancestors of a kept incremental backup are kept.
 
+pub(super) mod expiry;
+pub(super) mod pins;
+pub(super) mod succession;
+
 mod calendar;
 mod policy;
 mod selection;

@@ -2,9 +2,9 @@
 
 use super::calendar::CalendarPeriod;
 use super::policy::RetentionPolicy;
-use crate::backup_metadata::{BackupMetadata, chain, complete_backups};
-use crate::inventory::{Inventory, SegmentRange, ranges_from_numbers};
-use crate::pins::{Pin, DrillProof};
+use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
+use crate::wal::inventory::{Inventory, SegmentRange, ranges_from_numbers};
+use crate::retention::pins::{Pin, DrillProof};
 use agent_core::pg::TimelineId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};

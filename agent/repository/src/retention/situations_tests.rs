@@ -1,11 +1,11 @@
 //! Tests of retention decisions, one scenario each.
 
 use super::*;
-use crate::backup_metadata::BackupMetadata;
-use crate::backup_metadata::tests::entry;
-use crate::inventory::Inventory;
-use crate::inventory::tests::{MIB, inventory_with};
-use crate::pins::{Pin, DrillProof};
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::backup::backup_metadata::tests::entry;
+use crate::wal::inventory::Inventory;
+use crate::wal::inventory::tests::{MIB, inventory_with};
+use crate::retention::pins::{Pin, DrillProof};
 use agent_core::pg::TimelineId;
 
 const HOUR: i64 = 3_600_000;

@@ -1,7 +1,7 @@
 //! Computes restore windows: the time ranges to which point-in-time recovery is possible.
 
-use crate::backup_metadata::{BackupMetadata, complete_backups};
-use crate::inventory::Inventory;
+use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
+use crate::wal::inventory::Inventory;
 use agent_core::pg::{Lsn, TimelineId};
 use serde::Serialize;
 

@@ -1,6 +1,6 @@
 //! Checks the files in a base backup's archive against PostgreSQL's backup manifest.
 
-use crate::tar::Entry;
+use crate::backup::tar::Entry;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ impl ManifestChecker {
 
     /// Returns the BLAKE3 hash of the manifest.
     pub(super) fn manifest_hash(&self) -> String {
-        crate::envelope::hash(&self.manifest)
+        crate::format::envelope::hash(&self.manifest)
     }
 
     /// Describes each difference from the manifest.
@@ -98,7 +98,7 @@ impl ManifestChecker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tar::EntryKind;
+    use crate::backup::tar::EntryKind;
 
     fn differences_from(manifest: &str) -> Vec<String> {
         let mut files = ManifestChecker::default();

@@ -22,13 +22,13 @@ mod reading;
 pub use repair::{repair, repair_segment};
 pub use plaintext::encrypt_in_place;
 
-use crate::backup_metadata::{BackupMetadata, chain};
+use crate::backup::backup_metadata::{BackupMetadata, chain};
 use crate::error::Error;
-use crate::inventory::{Inventory, inventory};
-use crate::layout::IncarnationKey;
+use crate::wal::inventory::{Inventory, inventory};
+use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
-use crate::unreliable::unreliable;
+use crate::backup::unreliable::unreliable;
 use reading::Verifier;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! Verifies the data page checksums in a base backup.
 
-use crate::control_file::ControlCheck;
-use crate::tar::Entry;
+use crate::backup::control_file::ControlCheck;
+use crate::backup::tar::Entry;
 use agent_core::pg::Lsn;
 use agent_core::pg::page::{PAGE_SIZE, PAGES_PER_FILE, first_page, is_intact};
 
@@ -123,7 +123,7 @@ impl PageChecker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tar::EntryKind;
+    use crate::backup::tar::EntryKind;
     use agent_core::pg::page::checksum;
 
     fn entry(path: &str) -> Entry {

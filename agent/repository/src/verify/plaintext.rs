@@ -2,9 +2,9 @@
 
 use super::repair::writer_for;
 use super::{Finding, DefectKind};
-use crate::envelope::{self, Kind};
+use crate::format::envelope::{self, Kind};
 use crate::error::Error;
-use crate::layout::IncarnationKey;
+use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
 use futures::StreamExt;

@@ -1,15 +1,15 @@
 //! Repairs damaged or missing objects with copies from another repository.
 
 use super::{Finding, DefectKind};
-use crate::backup_metadata::BackupMetadata;
-use crate::envelope::{self, Header, Kind};
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::format::envelope::{self, Header, Kind};
 use crate::error::Error;
-use crate::inventory::inventory;
-use crate::layout::IncarnationKey;
-use crate::wal_repair::copy_to_quarantine;
-use crate::page_header::check_segment;
+use crate::wal::inventory::inventory;
+use crate::format::layout::IncarnationKey;
+use crate::wal::wal_repair::copy_to_quarantine;
+use crate::wal::page_header::check_segment;
 use crate::repository::Repository;
-use crate::wal_name::Segment;
+use crate::wal::wal_name::Segment;
 use agent_core::pg::SystemId;
 use std::collections::BTreeMap;
 

@@ -1,0 +1,152 @@
+//! Starts a base backup: decides which stored blocks it builds on, and asks the server for its archive.
+
+use crate::backup::backups::{BackupJob, now_ms};
+use crate::backup::incremental::{self, BackupScope};
+use agent_ports::{ArchiveStream, SourceFacts};
+use repository::{BackupIdentity, BackupWriter, BackupMetadata, Error, InterruptedBackup, IncarnationKey, Repository, BlockReuse};
+use std::sync::PoisonError;
+
+pub(crate) struct StartedBackup {
+    pub writer: BackupWriter,
+    pub stream: Box<dyn ArchiveStream>,
+}
+
+impl BackupJob {
+    /// `previous` has the parts of an earlier attempt of this job.
+    pub(crate) async fn start(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        mut source: SourceFacts,
+        max_rate_kb: Option<u32>,
+        previous: Option<InterruptedBackup>,
+    ) -> Result<StartedBackup, String> {
+        let config = &self.archive.config;
+        let mut chain = self
+            .parent_chain(repositories, incarnation)
+            .await
+            .map_err(|error| error.to_string())?;
+        let interrupted = match previous {
+            Some(previous) => Some(previous),
+            None => self.find_resumable(repositories, incarnation).await,
+        };
+        let follows = |source: &SourceFacts, chain: &[BackupMetadata]| {
+            let mut foreign = chain.iter().filter(|entry| entry.node != config.node);
+            !source.standby || foreign.all(|entry| entry.stop <= source.min_recovery)
+        };
+        // A standby's backup starts at its last restartpoint. A recovery from before the creation of a tablespace would
+        // create it again at its original location.
+        if source.standby && (source.new_tablespaces || !follows(&source, &chain)) {
+            self.restartpoint().await?;
+            source = self.archive.source.facts().await?;
+        }
+
+        if !chain.is_empty() && !(self.archive.view)().packs_backups {
+            self.fall_back_to_full("not all agents are upgraded yet".to_owned());
+            chain.clear();
+        }
+        if chain.iter().any(|entry| entry.blocks.is_none()) {
+            self.fall_back_to_full("the newest backup has no block index".to_owned());
+            chain.clear();
+        }
+
+        let mut identity = BackupIdentity {
+            id: interrupted.as_ref().map_or(&self.id, |it| &it.id).clone(),
+            incarnation: incarnation.clone(),
+            system_id: source.system_id,
+            node: config.node.clone(),
+            from_standby: source.standby,
+            server_version: source.server_version,
+            segment_bytes: source.segment_bytes,
+            begun_ms: now_ms(),
+            parent: chain.last().map(|parent| parent.id.clone()),
+        };
+        let full = BlockReuse {
+            checksums: Some(source.checksums),
+            temp_dir: config.data_dir.clone(),
+            ..BlockReuse::default()
+        };
+        let reuse = BlockReuse {
+            follows_chain: follows(&source, &chain),
+            chain,
+            interrupted,
+            ..full.clone()
+        };
+        let writer = match BackupWriter::begin_with_reuse(repositories, identity.clone(), reuse).await {
+            Err(error @ (Error::Damaged { .. } | Error::Missing { .. })) => {
+                self.fall_back_to_full(format!("could not read an earlier backup: {error}"));
+                (identity.id, identity.parent) = (self.id.clone(), None);
+                self.set_resumed_id(None);
+                BackupWriter::begin_with_reuse(repositories, identity, full).await
+            }
+            writer => writer,
+        };
+        let writer = writer.map_err(|error| error.to_string())?;
+        let stream = self.archive.source.stream(max_rate_kb).await?;
+        Ok(StartedBackup { writer, stream })
+    }
+
+    /// Returns the parent with its ancestors, oldest first. Empty for a full backup.
+    async fn parent_chain(&self, repositories: &[Repository], incarnation: &IncarnationKey) -> Result<Vec<BackupMetadata>, Error> {
+        let found = match self.extent {
+            BackupScope::Full(None) => Ok(Vec::new()),
+            BackupScope::Full(Some(why)) => Err(why.to_owned()),
+            BackupScope::Incremental { chain_max } => {
+                let timeline = (self.archive.view)().timeline;
+                let history = self.archive.source.history_of(timeline);
+                incremental::find_parent_chain(repositories, incarnation, timeline, history, chain_max).await?
+            }
+        };
+        Ok(found.unwrap_or_else(|why| {
+            self.fall_back_to_full(why);
+            Vec::new()
+        }))
+    }
+
+    async fn find_resumable(&self, repositories: &[Repository], incarnation: &IncarnationKey) -> Option<InterruptedBackup> {
+        if !self.resume || !(self.archive.view)().packs_backups {
+            return None;
+        }
+        let found = repository::find_interrupted(repositories, incarnation, now_ms()).await;
+        let found =
+            found.inspect_err(|error| tracing::warn!(%error, "could not search for an interrupted backup"));
+        let found = found.ok()??;
+        // Announce the ID before asking the peers, so that of two nodes at least one sees the other.
+        self.set_resumed_id(Some(found.id.clone()));
+        if self
+            .archive
+            .fetcher
+            .peers
+            .is_writing(&(self.archive.view)(), &found.id)
+            .await
+        {
+            self.set_resumed_id(None);
+            return None;
+        }
+        tracing::info!(
+            backup = found.id,
+            stored = found.stored_bytes,
+            "resuming an interrupted backup"
+        );
+        Some(found)
+    }
+
+    fn set_resumed_id(&self, id: Option<String>) {
+        *self
+            .archive
+            .backups
+            .resumed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = id;
+    }
+
+    /// Moves this standby's last restartpoint to the present, which needs a checkpoint on the primary first.
+    async fn restartpoint(&self) -> Result<(), String> {
+        tracing::info!(backup = self.id, "requesting a checkpoint before the backup");
+        if let Err(error) = self.switch_wal(true).await {
+            tracing::warn!(error, "could not run a checkpoint on the primary");
+        }
+        tokio::time::sleep(incremental::CHECKPOINT_REPLAY_DELAY).await;
+        self.archive.source.checkpoint().await
+    }
+}

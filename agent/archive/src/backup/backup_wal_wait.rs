@@ -1,0 +1,213 @@
+//! Determines whether the WAL that a finished backup needs is archived, may still arrive, or never will.
+
+use crate::wal::timeline_check::{TimelineStatus, classify_segment};
+use crate::cluster_view::ArchiveView;
+use agent_core::time::WallTime;
+use repository::{BackupMetadata, Error, WalGap, Inventory, IncarnationKey, Repository, Segment, inventory, inventory_for};
+
+/// Nodes archive their oldest WAL first. So if later WAL has been archived for this long, no node has the missing
+/// segments.
+const MISSING_WAL_TIMEOUT_MS: i64 = 1_800_000;
+
+/// The state of a backup's required WAL across all repositories.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum BackupWalStatus {
+    /// The backup is complete.
+    Archived,
+    /// Some WAL is still missing. `stored` counts the segments up to the gap's end, and grows while a backlog is
+    /// archived.
+    Missing {
+        repository: String,
+        gap: WalGap,
+        stored: usize,
+    },
+    /// The backup will never be complete, for this reason.
+    Lost(String),
+}
+
+/// Checks every repository. All WAL is listed, to search for later segments, only if a gap persists.
+pub(crate) async fn check_wal(
+    repositories: &[Repository],
+    incarnation: &IncarnationKey,
+    entry: &BackupMetadata,
+    view: &ArchiveView,
+    now: WallTime,
+) -> Result<BackupWalStatus, Error> {
+    let mut found = BackupWalStatus::Archived;
+    for repository in repositories {
+        let mut wal = inventory_for(repository, incarnation, entry).await?;
+        let waited_ms = i64::try_from(now.0)
+            .unwrap_or(i64::MAX)
+            .saturating_sub(entry.ended_ms);
+        if waited_ms >= MISSING_WAL_TIMEOUT_MS && !entry.missing_wal(&wal).is_empty() {
+            wal = inventory(repository, incarnation).await?;
+        }
+        let Some(gap) = entry.missing_wal(&wal).into_iter().next() else {
+            continue;
+        };
+        if let Some(why) = permanent_loss_reason(entry, &wal, view, now) {
+            return Ok(BackupWalStatus::Lost(format!(
+                "WAL segments {} to {} are permanently missing from repository \"{}\": {why}",
+                gap.first,
+                gap.last,
+                repository.name()
+            )));
+        }
+        let repository = repository.name().to_owned();
+        let last = Segment::parse(&gap.last).map(|last| last.number(wal.segment_bytes.max(1)));
+        let stored = wal
+            .segments
+            .values()
+            .flatten()
+            .filter(|number| Some(**number) <= last)
+            .count();
+        found = BackupWalStatus::Missing {
+            repository,
+            gap,
+            stored,
+        };
+    }
+    Ok(found)
+}
+
+/// Returns why the backup's missing WAL will never be archived, or `None` while it still may be.
+fn permanent_loss_reason(entry: &BackupMetadata, wal: &Inventory, view: &ArchiveView, now: WallTime) -> Option<String> {
+    let gaps = entry.missing_wal(wal);
+    let history = |timeline| wal.histories.get(&timeline).cloned();
+    if !gaps.is_empty() && classify_segment(entry.timeline, entry.stop, view, history) == TimelineStatus::Diverged {
+        return Some(format!(
+            "the cluster left timeline {} before {}, where the backup ends",
+            entry.timeline, entry.stop
+        ));
+    }
+    gaps.iter().find_map(|gap| {
+        // Do not use the gap's own reason, which is only a guess if a record is damaged.
+        let record = wal.discarded.iter().find(|discarded| {
+            let mut names = discarded.segments.iter().map(String::as_str);
+            names.any(|name| (gap.first.as_str()..=gap.last.as_str()).contains(&name))
+        });
+        if let Some(discarded) = record {
+            return Some(format!("discarded by {}: {}", discarded.node, discarded.why));
+        }
+        let last = Segment::parse(&gap.last)?.number(wal.segment_bytes.max(1));
+        let later = wal
+            .written_ms
+            .iter()
+            .filter(|((timeline, number), _)| *timeline >= gap.timeline && *number > last);
+        let since = later.map(|(_, written)| *written).min()?;
+        let now = i64::try_from(now.0).unwrap_or(i64::MAX);
+        (now.saturating_sub(since) >= MISSING_WAL_TIMEOUT_MS).then(|| {
+            let minutes = MISSING_WAL_TIMEOUT_MS / 60_000;
+            format!(
+                "later WAL was archived more than {minutes} minutes ago, so no node still has these segments"
+            )
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::backup::incremental::tests::{MIB, entry};
+    use super::*;
+    use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
+    use repository::DiscardedWal;
+    use std::collections::BTreeMap;
+
+    const MINUTE: i64 = 60_000;
+
+    /// Returns an inventory with these segments of timeline 1 and their archive times.
+    fn archived(segments: &[(u64, i64)]) -> Inventory {
+        let keyed = segments
+            .iter()
+            .map(|(number, at)| ((TimelineId(1), *number), *at));
+        Inventory {
+            segment_bytes: MIB,
+            segments: BTreeMap::from([(
+                TimelineId(1),
+                segments.iter().map(|(number, _)| *number).collect(),
+            )]),
+            written_ms: keyed.collect(),
+            ..Inventory::default()
+        }
+    }
+
+    fn with_discarded(number: u64, mut wal: Inventory) -> Inventory {
+        let name = wal.segment_name(TimelineId(1), number);
+        wal.discarded.push(DiscardedWal {
+            node: "n3".to_owned(),
+            segments: vec![name],
+            at_ms: 0,
+            why: "too much waited".to_owned(),
+        });
+        wal
+    }
+
+    fn with_fork_at(lsn: u64, mut wal: Inventory) -> Inventory {
+        let history = TimelineHistory {
+            timeline: TimelineId(2),
+            switches: vec![TimelineSwitch {
+                timeline: TimelineId(1),
+                end: Lsn(lsn),
+            }],
+        };
+        wal.histories.insert(TimelineId(2), history);
+        wal
+    }
+
+    #[test]
+    fn backup_waits_only_while_wal_may_arrive() {
+        // The backup needs bytes 40 to 400 of segment 7.
+        let backup = entry("b", 1, 7);
+        let end = 7 * MIB + 400;
+        let damaged_record = Inventory {
+            damaged_discard_records: vec!["a note".to_owned()],
+            ..archived(&[(6, 0)])
+        };
+        let cases = [
+            ("it is there", archived(&[(7, 0)]), None),
+            (
+                "it is there, and was given up by one node",
+                with_discarded(7, archived(&[(7, 0)])),
+                None,
+            ),
+            ("nothing is archived", archived(&[(6, 0)]), None),
+            (
+                "it was given up",
+                with_discarded(7, archived(&[(6, 0)])),
+                Some("discarded by n3"),
+            ),
+            ("another one was given up", with_discarded(6, archived(&[(5, 0)])), None),
+            ("what was given up cannot be read", damaged_record, None),
+            ("the next one has just come", archived(&[(8, 31 * MINUTE)]), None),
+            (
+                "the next one came long ago",
+                archived(&[(8, 30 * MINUTE)]),
+                Some("later WAL was archived"),
+            ),
+            (
+                "its timeline was left after its end",
+                with_fork_at(end, archived(&[(6, 0)])),
+                None,
+            ),
+            (
+                "its timeline was left before its end",
+                with_fork_at(end - 1, archived(&[(6, 0)])),
+                Some("left timeline 1"),
+            ),
+        ];
+        let view = ArchiveView {
+            grants: vec![(TimelineId(1), Lsn(0)), (TimelineId(2), Lsn(7 * MIB))],
+            ..ArchiveView::default()
+        };
+        for (case, wal, expected) in cases {
+            let found = permanent_loss_reason(&backup, &wal, &view, WallTime(3_600_000));
+            match expected {
+                None => assert_eq!(found, None, "{case}"),
+                Some(fragment) => assert!(
+                    found.as_ref().is_some_and(|why| why.contains(fragment)),
+                    "{case}: {found:?}"
+                ),
+            }
+        }
+    }
+}

@@ -1,0 +1,511 @@
+//! Runs base backups, one at a time, and reports their progress.
+
+use crate::Archive;
+use crate::backup::backup_wal_wait::{self, BackupWalStatus};
+use crate::backup::backup_start::StartedBackup;
+use crate::backup::damaged_pages;
+use crate::backup::incremental::{self, BackupScope};
+use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
+use agent_core::units::Size;
+use agent_ports::SourceFacts;
+use agent_ports::wall_time::stamp;
+use futures::future::BoxFuture;
+use proto::archive::archive_client::ArchiveClient;
+use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
+use repository::{BackupMetadata, ControlCheck, IncarnationKey, Repository, finish_backup};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tonic::transport::Endpoint;
+
+/// How often progress is reported.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// A finished backup is reported as incomplete if archiving gets no closer to its end for this long.
+const WAL_STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// After this long, a WAL switch is requested to close the segment that contains the backup's end.
+const SWITCH_AFTER: Duration = Duration::from_secs(1);
+const MIN_POLL_DELAY: Duration = Duration::from_millis(200);
+/// Each poll lists the repository, so the interval grows by this step, up to the maximum.
+const POLL_INTERVAL_STEP: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a backup waits for an unavailable object store.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// How often the server is copied before an invalid control file fails the backup.
+const CONTROL_FILE_ATTEMPTS: u32 = 3;
+
+/// Tracks the running or most recent backup of this node.
+#[derive(Default)]
+pub(crate) struct BackupTracker {
+    current: Mutex<Option<(String, watch::Receiver<BackupProgress>)>>,
+    /// The ID that the running backup has taken over from an interrupted one.
+    pub resumed: Mutex<Option<String>>,
+}
+
+/// The error for starting a backup while the backup `id` is running.
+pub(crate) struct Busy {
+    pub id: String,
+}
+
+impl BackupTracker {
+    /// Returns the ID under which this node is writing a backup.
+    pub(crate) fn running(&self) -> Option<String> {
+        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let (id, progress) = current.as_ref()?;
+        let is_running = progress.borrow().outcome.is_none() && progress.has_changed().is_ok();
+        let resumed = self
+            .resumed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        is_running.then(|| resumed.unwrap_or_else(|| id.clone()))
+    }
+
+    /// Returns the progress of backup `id`. Calls `begin` to start it, unless it is the current backup.
+    pub(crate) fn join_or_begin(
+        &self,
+        id: &str,
+        begin: impl FnOnce() -> watch::Receiver<BackupProgress>,
+    ) -> Result<watch::Receiver<BackupProgress>, Busy> {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((current_id, progress)) = current.as_ref() {
+            if current_id == id {
+                return Ok(progress.clone());
+            }
+            if progress.borrow().outcome.is_none() && progress.has_changed().is_ok() {
+                return Err(Busy { id: current_id.clone() });
+            }
+        }
+        *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        let progress = begin();
+        *current = Some((id.to_owned(), progress.clone()));
+        Ok(progress)
+    }
+}
+
+/// Checks with the cluster that this node's claim on the job is still valid.
+pub(crate) type ClaimCheck = Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// The parameters of a backup that runs as a scheduled job.
+pub(crate) struct ScheduledBackup {
+    /// The IDs of earlier attempts for the same due time. If one of them did finish, it is used instead.
+    pub earlier_attempts: Vec<String>,
+    pub extent: BackupScope,
+    pub check_claim: ClaimCheck,
+    pub meters: agent_runner::Meters,
+}
+
+/// Takes a scheduled backup, and returns its ID and a description. Dropping the future cancels it.
+pub(crate) async fn run_scheduled(
+    archive: Arc<Archive>,
+    id: String,
+    max_rate_kb: Option<u32>,
+    scheduled: ScheduledBackup,
+) -> Result<(String, String), String> {
+    let (progress_sender, receiver) = watch::channel(BackupProgress {
+        phase: "copying".to_owned(),
+        ..BackupProgress::default()
+    });
+    archive
+        .backups
+        .join_or_begin(&id, || receiver)
+        .map_err(|Busy { id }| format!("backup \"{id}\" is already running on this node"))?;
+    let job = BackupJob {
+        archive,
+        id,
+        progress_sender,
+        begun: Instant::now(),
+        extent: scheduled.extent.clone(),
+        full_reason: OnceLock::new(),
+        warnings: OnceLock::new(),
+        scheduled: Some(scheduled),
+        resume: true,
+    };
+    let outcome = job.run(max_rate_kb).await;
+    let summary = match &outcome {
+        Ok(entry) => Ok((
+            entry.id.clone(),
+            format!(
+                "{}{} ({} stored), {} to {} on timeline {}",
+                job.describe_kind(entry),
+                Size(entry.bytes),
+                Size(entry.stored_bytes),
+                entry.start,
+                entry.stop,
+                entry.timeline
+            ),
+        )),
+        Err(error) => Err(error.clone()),
+    };
+    job.report_outcome(outcome);
+    summary
+}
+
+/// Starts a manual backup in the background, and returns its progress channel.
+pub(crate) fn begin(
+    archive: &Arc<Archive>,
+    id: &str,
+    max_rate_kb: Option<u32>,
+    incremental: bool,
+    resume: bool,
+) -> watch::Receiver<BackupProgress> {
+    let (progress_sender, receiver) = watch::channel(BackupProgress {
+        phase: "copying".to_owned(),
+        ..BackupProgress::default()
+    });
+    let (archive, id) = (Arc::clone(archive), id.to_owned());
+    let Some(runtime) = archive.runtime.handle().cloned() else {
+        return receiver;
+    };
+    runtime.spawn(async move {
+        let job = BackupJob {
+            archive,
+            id,
+            progress_sender,
+            begun: Instant::now(),
+            extent: match incremental {
+                true => BackupScope::Incremental {
+                    chain_max: usize::MAX,
+                },
+                false => BackupScope::Full(None),
+            },
+            full_reason: OnceLock::new(),
+            warnings: OnceLock::new(),
+            scheduled: None,
+            resume,
+        };
+        let outcome = job.run(max_rate_kb).await;
+        job.report_outcome(outcome);
+    });
+    receiver
+}
+
+pub(crate) struct BackupJob {
+    pub archive: Arc<Archive>,
+    pub id: String,
+    progress_sender: watch::Sender<BackupProgress>,
+    begun: Instant,
+    pub extent: BackupScope,
+    /// The reason for taking a full backup when an incremental one was expected.
+    full_reason: OnceLock<String>,
+    warnings: OnceLock<Vec<String>>,
+    /// `None` for a manual backup.
+    scheduled: Option<ScheduledBackup>,
+    /// Whether an interrupted backup may be resumed.
+    pub resume: bool,
+}
+
+impl BackupJob {
+    fn update_progress(&self, change: impl FnOnce(&mut BackupProgress)) {
+        self.progress_sender.send_modify(|progress| {
+            progress.elapsed_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+            change(progress);
+        });
+    }
+
+    async fn run(&self, max_rate_kb: Option<u32>) -> Result<BackupMetadata, String> {
+        let facts = self.archive.source.facts().await?;
+        let incarnation = IncarnationKey::new(&self.archive.config.cluster, facts.system_id);
+        let repositories = self
+            .archive
+            .repository_set
+            .open_all(&incarnation)
+            .await
+            .map_err(|error| error.to_string())?;
+        let entry = match self.finish_earlier_attempt(&repositories, &incarnation).await? {
+            Some(entry) => entry,
+            None => {
+                tracing::info!(backup = self.id, standby = facts.standby, "starting base backup");
+                self.copy(&repositories, &incarnation, facts, max_rate_kb).await?
+            }
+        };
+        self.update_progress(|progress| "waiting-for-wal".clone_into(&mut progress.phase));
+        self.wait_for_wal(&repositories, &incarnation, &entry).await?;
+        Ok(entry)
+    }
+
+    /// Returns the backup of an earlier attempt whose node failed after finishing it in at least one repository.
+    async fn finish_earlier_attempt(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+    ) -> Result<Option<BackupMetadata>, String> {
+        let earlier_attempts = self.scheduled.as_ref().map(|claimed| claimed.earlier_attempts.clone());
+        let mut earlier_attempts = earlier_attempts.unwrap_or_default();
+        while !earlier_attempts.is_empty() {
+            let found = finish_backup(repositories, incarnation, &earlier_attempts)
+                .await
+                .map_err(|error| error.to_string())?;
+            let Some(entry) = found else { break };
+            match self.check_wal(repositories, incarnation, &entry).await? {
+                BackupWalStatus::Lost(why) => {
+                    tracing::info!(
+                        backup = entry.id,
+                        why,
+                        "cannot resume the previous backup attempt"
+                    );
+                    earlier_attempts.retain(|id| *id != entry.id);
+                }
+                BackupWalStatus::Archived | BackupWalStatus::Missing { .. } => return Ok(Some(entry)),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn check_wal(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        entry: &BackupMetadata,
+    ) -> Result<BackupWalStatus, String> {
+        let begun = Instant::now();
+        loop {
+            let view = (self.archive.view)();
+            match backup_wal_wait::check_wal(repositories, incarnation, entry, &view, stamp()).await {
+                Err(error) if error.is_outage() && begun.elapsed() < OUTAGE_TIMEOUT => {
+                    tokio::time::sleep(MAX_POLL_INTERVAL).await
+                }
+                result => return result.map_err(|error| error.to_string()),
+            }
+        }
+    }
+
+    async fn copy(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        facts: SourceFacts,
+        max_rate_kb: Option<u32>,
+    ) -> Result<BackupMetadata, String> {
+        let (mut previous, mut attempt) = (None, 1);
+        let (mut writer, mut stream) = loop {
+            let StartedBackup {
+                mut writer,
+                mut stream,
+            } = self
+                .start(repositories, incarnation, facts, max_rate_kb, previous)
+                .await?;
+            writer.tolerate_outages(OUTAGE_TIMEOUT);
+            let (mut last_report, mut received) = (Instant::now(), 0);
+            while let Some(piece) = stream.next().await? {
+                received += piece.len() as u64;
+                if let Err(error) = writer.write(&piece).await {
+                    return Err(error.to_string());
+                }
+                if last_report.elapsed() >= PROGRESS_INTERVAL {
+                    last_report = Instant::now();
+                    let done = writer.progress();
+                    if let Some(claimed) = &self.scheduled {
+                        let kind = ProcedureKind::Job(JobKind::Backup);
+                        claimed.meters.update(kind, WorkUnit::Bytes, received, None);
+                    }
+                    self.update_progress(|progress| {
+                        progress.bytes = done.bytes;
+                        progress.stored_bytes = done.stored_bytes;
+                    });
+                }
+            }
+            let can_repeat = attempt < CONTROL_FILE_ATTEMPTS && (self.archive.view)().packs_backups;
+            match writer.check_control_file() {
+                ControlCheck::Valid => break (writer, stream),
+                ControlCheck::Torn if can_repeat => tracing::warn!(
+                    backup = self.id,
+                    "file \"global/pg_control\" has an incorrect checksum; repeating the base backup"
+                ),
+                ControlCheck::Torn | ControlCheck::Unrecognized => {
+                    return Err(
+                        "the server sent an invalid \"global/pg_control\"; check that node's disk, and \
+                         repeat the backup"
+                            .to_owned(),
+                    );
+                }
+            }
+            drop(stream);
+            previous = Some(writer.interrupt().await.map_err(|error| error.to_string())?);
+            attempt += 1;
+        };
+        let warnings =
+            damaged_pages::describe(self.archive.source.as_ref(), stream.checksum_failures()).await;
+        if let Some(first) = warnings.first() {
+            let text = format!(
+                "{}: backup \"{}\" contains damaged pages: {first}",
+                self.archive.config.node, self.id
+            );
+            self.archive.pusher.report_damage("data-damaged", text);
+            writer.mark_damaged();
+        }
+        self.warnings.get_or_init(|| warnings);
+        if let Some(claimed) = &self.scheduled {
+            (claimed.check_claim)().await?;
+        }
+        let entry = writer.finish(now_ms()).await.map_err(|error| error.to_string())?;
+        self.update_progress(|progress| {
+            progress.bytes = entry.bytes;
+            progress.stored_bytes = entry.stored_bytes;
+        });
+        Ok(entry)
+    }
+
+    pub(crate) fn fall_back_to_full(&self, why: String) {
+        tracing::info!(backup = self.id, why, "taking a full backup");
+        self.update_progress(|progress| progress.message = format!("full backup: {why}"));
+        // Keep the first reason.
+        let _ = self.full_reason.set(why);
+    }
+
+    /// Describes the kind of backup for the event text. Empty for a regular full backup.
+    fn describe_kind(&self, entry: &BackupMetadata) -> String {
+        match (&entry.parent, self.full_reason.get()) {
+            (Some(parent), _) => format!("incremental backup based on {parent}, "),
+            (None, Some(why)) => format!("full backup ({why}), "),
+            (None, None) => String::new(),
+        }
+    }
+
+    /// Waits until every repository has the WAL up to the backup's end, without which the backup is unusable.
+    async fn wait_for_wal(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        entry: &BackupMetadata,
+    ) -> Result<(), String> {
+        let begun = Instant::now();
+        let (mut last_stored, mut last_advance) = (None, begun);
+        let mut switched = false;
+        let mut pause = POLL_INTERVAL_STEP;
+        let mut archived = self.archive.pusher.archived();
+        let mut count = *archived.borrow();
+        loop {
+            // Archiving an earlier backlog also counts as progress, although those segments are not listed.
+            if *archived.borrow() != count {
+                last_advance = Instant::now();
+            }
+            count = *archived.borrow_and_update();
+            let (repository, gap) = match self.check_wal(repositories, incarnation, entry).await? {
+                BackupWalStatus::Archived => return Ok(()),
+                BackupWalStatus::Missing {
+                    repository,
+                    gap,
+                    stored,
+                } => {
+                    if last_stored.replace(stored) != Some(stored) {
+                        last_advance = Instant::now();
+                    }
+                    (repository, gap)
+                }
+                // Fail now, so that this backup does not delay the next one.
+                BackupWalStatus::Lost(why) => {
+                    let next = match self.scheduled {
+                        Some(_) => "a new backup will be taken automatically",
+                        None => "take a new backup",
+                    };
+                    return Err(format!(
+                        "backup \"{}\" can never be restored: {why}; {next}",
+                        entry.id
+                    ));
+                }
+            };
+            // A scheduled backup keeps waiting, because another attempt would copy everything again.
+            if last_advance.elapsed() >= WAL_STALL_TIMEOUT && self.scheduled.is_none() {
+                return Err(format!(
+                    "backup data is stored, but required WAL segments {} to {} are not archived in \
+                     repository \"{repository}\". The backup becomes complete when they are archived. See \
+                     \"pgctl wal status\".",
+                    gap.first, gap.last
+                ));
+            }
+            if !switched && begun.elapsed() >= SWITCH_AFTER {
+                switched = true;
+                if let Err(error) = self.switch_wal(false).await {
+                    tracing::info!(
+                        error,
+                        "could not switch WAL on the primary; waiting for the segment to be archived"
+                    );
+                }
+            }
+            self.update_progress(|progress| {
+                progress.message = format!("{} to {} in {repository}", gap.first, gap.last)
+            });
+            // Each poll lists the repository, so poll early only when this node has archived a file.
+            tokio::time::sleep(MIN_POLL_DELAY).await;
+            let notified = tokio::time::timeout(pause, archived.changed()).await;
+            if matches!(notified, Ok(Err(_))) {
+                tokio::time::sleep(pause).await;
+            }
+            pause = (pause + POLL_INTERVAL_STEP).min(MAX_POLL_INTERVAL);
+        }
+    }
+
+    /// Asks the primary to switch to a new WAL segment, optionally after a checkpoint.
+    pub(crate) async fn switch_wal(&self, checkpoint: bool) -> Result<(), String> {
+        let view = (self.archive.view)();
+        if view.is_holder {
+            if checkpoint {
+                self.archive.source.checkpoint().await?;
+            }
+            self.archive.source.switch_wal().await?;
+            return Ok(());
+        }
+        let holder = view.holder.ok_or("there is no primary")?;
+        let endpoint =
+            Endpoint::from_shared(format!("http://{holder}")).map_err(|error| error.to_string())?;
+        let endpoint = endpoint
+            .connect_timeout(Duration::from_secs(2))
+            .http2_keep_alive_interval(Duration::from_secs(10))
+            .timeout(if checkpoint {
+                incremental::CHECKPOINT_TIMEOUT
+            } else {
+                Duration::from_secs(5)
+            });
+        let connected = self.archive.config.connector.connect(&endpoint).await;
+        let channel = connected.map_err(|error| format!("{holder}: {error}"))?;
+        let reply = ArchiveClient::new(channel)
+            .switch_wal(SwitchWalRequest { checkpoint })
+            .await;
+        reply.map(|_| ()).map_err(|status| status.message().to_owned())
+    }
+
+    fn report_outcome(&self, outcome: Result<BackupMetadata, String>) {
+        let node = self.archive.config.node.clone();
+        self.update_progress(|progress| match outcome {
+            Ok(entry) => {
+                tracing::info!(
+                    backup = entry.id,
+                    bytes = entry.bytes,
+                    stored = entry.stored_bytes,
+                    "base backup completed"
+                );
+                "done".clone_into(&mut progress.phase);
+                progress.message = String::new();
+                progress.outcome = Some(BackupOutcome {
+                    succeeded: true,
+                    id: entry.id,
+                    node,
+                    timeline: entry.timeline.0,
+                    start_lsn: entry.start.to_string(),
+                    stop_lsn: entry.stop.to_string(),
+                    bytes: entry.bytes,
+                    stored_bytes: entry.stored_bytes,
+                    parent: entry.parent.unwrap_or_default(),
+                    warnings: self.warnings.get().cloned().unwrap_or_default(),
+                });
+            }
+            Err(error) => {
+                tracing::error!(backup = self.id, error, "base backup failed");
+                "failed".clone_into(&mut progress.phase);
+                progress.message = error;
+                progress.outcome = Some(BackupOutcome {
+                    succeeded: false,
+                    id: self.id.clone(),
+                    node,
+                    ..BackupOutcome::default()
+                });
+            }
+        });
+    }
+}
+
+pub(crate) fn now_ms() -> i64 {
+    i64::try_from(stamp().0).unwrap_or(i64::MAX)
+}

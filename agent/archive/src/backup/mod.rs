@@ -1,0 +1,7 @@
+//! Takes base backups.
+
+pub(super) mod backup_start;
+pub(super) mod backup_wal_wait;
+pub(super) mod backups;
+pub(super) mod damaged_pages;
+pub(super) mod incremental;

@@ -1,0 +1,124 @@
+//! Chooses the repository, backup and recovery target of a restore drill.
+
+use agent_core::pg::Lsn;
+use repository::{BackupMetadata, Inventory, RestorePlan, RecoveryTarget, complete_backups, restore_plan};
+use std::ops::RangeInclusive;
+
+/// Selects the backup and the recovery target of a drill.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DrillTarget {
+    /// The newest backup, recovered to the end of the archive.
+    Newest,
+    /// An older backup, if there is one, recovered to a random point for which a restore would choose it.
+    Older,
+}
+
+impl DrillTarget {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            DrillTarget::Newest => "newest",
+            DrillTarget::Older => "older",
+        }
+    }
+}
+
+/// Rotates the repository names so that the one after `last` comes first.
+pub(crate) fn rotate_after(mut names: Vec<String>, last: Option<&str>) -> Vec<String> {
+    let last_index = names.iter().position(|name| Some(name.as_str()) == last);
+    names.rotate_left(last_index.map_or(0, |at| at + 1));
+    names
+}
+
+/// Returns the restore plan and the LSN that recovery must reach. `random` picks a number from a range.
+pub(crate) fn choose(
+    entries: &[BackupMetadata],
+    archived: &Inventory,
+    which: DrillTarget,
+    random: impl Fn(RangeInclusive<u64>) -> u64,
+) -> Result<(RestorePlan, Lsn), String> {
+    let planned = |target: RecoveryTarget, id: Option<&str>| {
+        plan(entries, archived, &target, id, None).map_err(|error| error.to_string())
+    };
+    let segment = archived.segment_bytes.max(1);
+    if which == DrillTarget::Newest {
+        let newest = planned(RecoveryTarget::Latest, None)?;
+        let expected = Lsn(newest.reach_at.1.saturating_mul(segment));
+        return Ok((newest, expected));
+    }
+    let complete = complete_backups(entries, archived);
+    let older = complete.len().saturating_sub(2) as u64;
+    let at = usize::try_from(random(0..=older)).unwrap_or(0);
+    let chosen = complete.get(at).ok_or("there is no complete backup")?;
+    // Plan to the backup's end first, because a later gap would reject a plan to the end of the archive.
+    let immediate = planned(RecoveryTarget::Immediate, Some(&chosen.id))?;
+    let next = complete.get(at + 1).map(|next| archived.segment_number(next.stop));
+    let first = archived.segment_number(chosen.stop) + 1;
+    let last = immediate.reach_at.1.min(next.unwrap_or(u64::MAX));
+    if first > last {
+        return Ok((immediate, chosen.stop));
+    }
+    let target = Lsn(random(first..=last).saturating_mul(segment));
+    Ok((planned(RecoveryTarget::Lsn(target), Some(&chosen.id))?, target))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::backup::incremental::tests::{MIB, entry};
+    use super::*;
+    use agent_core::pg::TimelineId;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn repositories_take_turns() {
+        let order = |last| rotate_after(["a", "b", "c"].map(str::to_owned).to_vec(), last).concat();
+        assert_eq!(order(None), "abc");
+        assert_eq!(order(Some("a")), "bca");
+        assert_eq!(order(Some("c")), "abc");
+        assert_eq!(order(Some("one that was taken out")), "abc");
+    }
+
+    fn inventory_with(segments: &[RangeInclusive<u64>]) -> Inventory {
+        Inventory {
+            segment_bytes: MIB,
+            segments: BTreeMap::from([(TimelineId(1), segments.iter().cloned().flatten().collect())]),
+            ..Inventory::default()
+        }
+    }
+
+    #[test]
+    fn older_backup_is_recovered_up_to_the_next_backup() {
+        let entries = [entry("first", 1, 2), entry("second", 1, 6), entry("newest", 1, 9)];
+        let lowest = |range: RangeInclusive<u64>| *range.start();
+        let highest = |range: RangeInclusive<u64>| *range.end();
+        let chosen = |entries: &[BackupMetadata], archived: &Inventory, random: fn(RangeInclusive<u64>) -> u64| {
+            let (plan, expected) = choose(entries, archived, DrillTarget::Older, random).expect("a plan");
+            (plan.backup, expected)
+        };
+        let no_gap = inventory_with(&[2..=12]);
+        let at = |name: &str, segment: u64| (name.to_owned(), Lsn(segment * MIB));
+        assert_eq!(chosen(&entries, &no_gap, lowest), at("first", 3));
+        assert_eq!(
+            chosen(&entries, &no_gap, highest),
+            at("second", 9),
+            "and not to the end"
+        );
+        let only_newest = &entries[2..];
+        assert_eq!(
+            chosen(only_newest, &no_gap, highest),
+            at("newest", 12),
+            "there is no other"
+        );
+        let with_gap = inventory_with(&[2..=4, 6..=12]);
+        let first = &entries[..2];
+        assert_eq!(chosen(first, &with_gap, highest), at("first", 4), "up to the gap");
+        let end = ("newest".to_owned(), entries[2].stop);
+        assert_eq!(
+            chosen(only_newest, &inventory_with(&[9..=9]), lowest),
+            end,
+            "nothing came after it"
+        );
+        let (plan, expected) = choose(&entries, &no_gap, DrillTarget::Newest, lowest).expect("a plan");
+        assert_eq!((plan.backup, expected), at("newest", 12));
+        assert!(choose(&[], &no_gap, DrillTarget::Older, lowest).is_err());
+    }
+}

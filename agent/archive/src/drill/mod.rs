@@ -1,0 +1,469 @@
+//! Restore drills. A drill restores a backup into a temporary directory, recovers it, checks it and deletes it. The
+//! result is stored in the repository.
+
+pub(super) mod drill_target;
+pub(super) mod temp_server;
+pub(super) mod temp_server_client;
+
+use super::drill::drill_target::{DrillTarget, choose, rotate_after};
+use super::restore::restore_in_place::free_bytes;
+use super::drill::temp_server::{self, PORT, TempServer};
+use super::drill::temp_server_client::{TempServerClient, wait_for_recovery};
+use super::{Archive, wal::command};
+use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
+use agent_core::pg::Lsn;
+use agent_core::time::WallTime;
+use agent_core::units::{Size, HumanDuration};
+use agent_ports::wall_time::stamp;
+use repository::{
+    IncarnationKey, RecoverySetup, Repository, RecoveryTarget, backups, chain, inventory, restore_into, show_time, restored_sizes,
+};
+use serde::Serialize;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::OwnedMutexGuard;
+
+/// The space that must remain free on the volume.
+const RESERVED_BYTES: u64 = 1 << 30;
+/// How long a drill waits for the previous one to finish and remove its files.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const HBA_FILE: &str = "pgctl-drill-hba.conf";
+
+/// The result of a drill, which is the operator's proof that a backup can be restored.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct DrillResult {
+    pub id: String,
+    pub node: String,
+    pub succeeded: bool,
+    /// Empty if the drill succeeded.
+    pub error: String,
+    pub repository: String,
+    /// `newest` or `older`.
+    pub which: String,
+    pub backup: String,
+    pub timeline: u32,
+    /// Empty if the target was the end of the archive.
+    pub target_lsn: String,
+    pub reached_lsn: String,
+    /// The LSN that recovery had to reach.
+    pub expected_lsn: String,
+    pub began_unix_ms: u64,
+    pub restore_ms: u64,
+    pub recovery_ms: u64,
+    pub checks_ms: u64,
+    pub files: u64,
+    pub bytes: u64,
+    pub wal_segments: u64,
+    /// The outcome of `pg_verifybackup`: `ok`, or why it did not run. `amcheck` is the same for `pg_amcheck`.
+    pub verified: String,
+    pub amcheck: String,
+    /// The newest epoch recorded in the restored database. `newest_epoch_at` is when the primary wrote it.
+    pub newest_epoch: String,
+    pub newest_epoch_at: String,
+    /// The time of the newest commit probe, which the primary writes every second, in Unix milliseconds.
+    pub canary_unix_ms: Option<u64>,
+    /// The time of the last replayed commit or of that probe, whichever is later.
+    pub reached_unix_ms: Option<u64>,
+    /// The rows that the operator's `drill_sql` returned.
+    pub query_rows: Vec<String>,
+    /// Known risks of this backup that a drill cannot detect.
+    pub warnings: Vec<String>,
+}
+
+/// Runs a scheduled drill on the first usable repository of `rotation`: the newest backup to the end of the archive, then
+/// an older one to a random point. Returns a summary and the results.
+pub(super) async fn run_scheduled(
+    archive: &Arc<Archive>,
+    id: &str,
+    rotation: Vec<String>,
+) -> Result<(String, Vec<DrilledBackup>), String> {
+    let newest = run(archive, id, DrillTarget::Newest, &rotation, |_| ()).await.into_result()?;
+    // The disk may hold only one restore, so wait until the first is removed.
+    drop(archive.drill_lock.lock().await);
+    let same = [newest.repository.clone()];
+    let id = format!("{id}-older");
+    let older = run(archive, &id, DrillTarget::Older, &same, |_| ()).await.into_result()?;
+    let description = format!("{}; {}", newest.summary(), older.summary());
+    Ok((description, vec![newest.to_record(), older.to_record()]))
+}
+
+/// Returns the repositories, starting after that of the last successful drill. A failing repository stays first, so
+/// that successes of the others do not hide it.
+pub(super) fn repository_rotation(archive: &Archive, state: &ClusterState) -> Vec<String> {
+    let last = state.duties.last_done.get(&JobKind::Drill);
+    let last = last.and_then(|record| record.drilled.last());
+    let names = archive.config.repositories.iter().map(|it| it.name.clone());
+    rotate_after(names.collect(), last.map(|last| last.repository.as_str()))
+}
+
+/// Runs a drill on the first usable of these repositories. Any failure is part of the result.
+pub(super) async fn run(
+    archive: &Arc<Archive>,
+    id: &str,
+    which: DrillTarget,
+    repositories: &[String],
+    on_phase: impl Fn(&str),
+) -> DrillResult {
+    let mut result = DrillResult {
+        id: id.to_owned(),
+        node: archive.config.node.clone(),
+        which: which.name().to_owned(),
+        began_unix_ms: stamp().0,
+        ..DrillResult::default()
+    };
+    let waiting = Arc::clone(&archive.drill_lock).lock_owned();
+    let Ok(lock) = tokio::time::timeout(LOCK_TIMEOUT, waiting).await else {
+        "another restore drill is running on this node".clone_into(&mut result.error);
+        return result;
+    };
+    let mut result_target = None;
+    let outcome = execute(
+        archive,
+        which,
+        repositories,
+        lock,
+        &mut result,
+        &mut result_target,
+        on_phase,
+    )
+    .await;
+    result.succeeded = outcome.is_ok();
+    result.error = outcome.err().unwrap_or_default();
+    if let Some((repository, incarnation)) = result_target {
+        let saved = serde_json::to_vec_pretty(&result).map_err(|error| error.to_string());
+        let saved = match saved {
+            Ok(json) => repository
+                .put_drill_result(&incarnation, id, json)
+                .await
+                .map_err(|error| error.to_string()),
+            Err(error) => Err(error),
+        };
+        if let Err(error) = saved {
+            tracing::warn!(error, "could not save the restore drill result in the repository");
+        }
+    }
+    tracing::info!(
+        drill = id,
+        succeeded = result.succeeded,
+        error = result.error,
+        "restore drill finished"
+    );
+    result
+}
+
+impl DrillResult {
+    fn into_result(self) -> Result<DrillResult, String> {
+        if self.succeeded {
+            return Ok(self);
+        }
+        let backup = match self.backup.as_str() {
+            "" => String::new(),
+            id => format!(" {id}"),
+        };
+        let repository = match self.repository.as_str() {
+            "" => String::new(),
+            name => format!(" in {name}"),
+        };
+        let DrillResult { which, error, .. } = &self;
+        Err(format!("the {which} backup{backup}{repository}: {error}"))
+    }
+
+    /// Returns the summary that is stored in the cluster state.
+    pub(super) fn to_record(&self) -> DrilledBackup {
+        DrilledBackup {
+            repository: self.repository.clone(),
+            which: self.which.clone(),
+            backup: self.backup.clone(),
+            reached: self.reached_unix_ms.map(WallTime),
+        }
+    }
+
+    pub(super) fn summary(&self) -> String {
+        let until = self.reached_unix_ms.and_then(|at| i64::try_from(at).ok());
+        let until = until.map_or_else(String::new, |at| format!(" ({})", show_time(at)));
+        format!(
+            "the {} backup {} of {} restored in {} and recovered in {} to {}{until} on timeline {}; \
+             pg_verifybackup: {}; pg_amcheck: {}{}",
+            self.which,
+            self.backup,
+            self.repository,
+            HumanDuration(Duration::from_millis(self.restore_ms)),
+            HumanDuration(Duration::from_millis(self.recovery_ms)),
+            self.reached_lsn,
+            self.timeline,
+            self.verified,
+            self.amcheck,
+            self.warnings
+                .iter()
+                .flat_map(|warning| ["; warning: ", warning.as_str()])
+                .collect::<String>()
+        )
+    }
+}
+
+async fn execute(
+    archive: &Arc<Archive>,
+    which: DrillTarget,
+    candidates: &[String],
+    lock: OwnedMutexGuard<()>,
+    result: &mut DrillResult,
+    result_target: &mut Option<(Repository, IncarnationKey)>,
+    on_phase: impl Fn(&str),
+) -> Result<(), String> {
+    let to_message = |error: repository::Error| error.to_string();
+    let (system_id, _) = archive
+        .source
+        .identity()
+        .ok_or("this node has no data directory yet")?;
+    let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
+    let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
+    let mut usable = usable.into_iter().map(|opened| opened.plain).collect::<Vec<_>>();
+    usable.retain(|repository| candidates.iter().any(|name| name == repository.name()));
+    usable.sort_by_key(|repository| candidates.iter().position(|name| name == repository.name()));
+    let repository = match (usable.into_iter().next(), last_error) {
+        (Some(repository), _) => repository,
+        (None, Some(error)) => return Err(error.to_string()),
+        (None, None) => return Err("no repository is available".to_owned()),
+    };
+    repository.name().clone_into(&mut result.repository);
+    *result_target = Some((repository.clone(), incarnation.clone()));
+    let archived = inventory(&repository, &incarnation).await.map_err(to_message)?;
+    let entries = backups(&repository, &incarnation).await.map_err(to_message)?;
+    let (plan, expected) = choose(&entries, &archived, which, rand::random_range)?;
+    let entry = entries.iter().find(|entry| entry.id == plan.backup);
+    let entry = entry.ok_or("the backup in the restore plan does not exist")?;
+    result.backup.clone_from(&entry.id);
+    result
+        .warnings
+        .extend(repository::unreliable(&entries, &entry.id).map(|found| found.to_string()));
+    result.timeline = plan.timeline.0;
+    result.wal_segments = plan.segments;
+    result.expected_lsn = expected.to_string();
+    if let RecoveryTarget::Lsn(lsn) = &plan.target {
+        result.target_lsn = lsn.to_string();
+    }
+    let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), lock)?;
+    let parts = chain(&entries, &entry.id).ok_or("a parent of the incremental backup is missing")?;
+    let bytes = parts
+        .iter()
+        .map(|part| part.bytes)
+        .sum::<u64>()
+        .max(entry.source_bytes());
+    let mut configs = archive.config.repositories.iter();
+    let config = configs.find(|config| config.name == repository.name());
+    let setup = RecoverySetup {
+        data: &temp_server.data(),
+        config: config.ok_or("the repository is no longer configured")?,
+        repository: &repository,
+        incarnation: &incarnation,
+        inventory: &archived,
+        plan: &plan,
+        backup: entry,
+        is_temporary: true,
+    };
+    let pgctl = command::installed_program("pgctl", "restore drills")?;
+    check_free_space(&setup, bytes)?;
+    let mappings = temp_server.tablespace_mappings(&restored_sizes(&parts).1)?;
+    on_phase("restoring");
+    let begun = Instant::now();
+    let restored = restore_into(&repository, entry, &temp_server.data(), &mappings, |_| (), |_| Ok(()))
+        .await
+        .map_err(to_message)?;
+    (result.files, result.bytes) = (restored.files, restored.bytes);
+    result.verified = verify(archive, &temp_server.data()).await?;
+    result.restore_ms = elapsed_ms(begun);
+    // Only the server's account can reach the socket directory.
+    os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
+        .map_err(|error| format!("{HBA_FILE}: {error}"))?;
+    setup
+        .configure(&pgctl, None, settings(&temp_server, &plan.target))
+        .map_err(to_message)?;
+    on_phase("recovering");
+    let begun = Instant::now();
+    setup.hand_over().await.map_err(to_message)?;
+    temp_server.start(archive.source.as_ref())?;
+    let server = wait_for_recovery(&mut temp_server).await?;
+    result.recovery_ms = elapsed_ms(begun);
+    on_phase("checking");
+    let begun = Instant::now();
+    let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
+    result.reached_lsn.clone_from(&reached);
+    let lsn: Lsn = reached.parse().map_err(|_| format!("invalid LSN {reached:?}"))?;
+    if lsn < expected {
+        return Err(format!(
+            "recovery ended at {lsn}, before the required LSN {expected}"
+        ));
+    }
+    check_epoch(archive, &server, lsn, result).await?;
+    find_newest_commit(&server, result).await?;
+    result.amcheck = amcheck(archive, &temp_server).await?;
+    let query = (archive.view)().drill_sql;
+    if !query.is_empty() {
+        let server = TempServerClient::connect(&temp_server, &(archive.view)().drill_database).await?;
+        result.query_rows = server
+            .user_rows(&query)
+            .await
+            .map_err(|error| format!("drill_sql: {error}"))?;
+    }
+    result.checks_ms = elapsed_ms(begun);
+    Ok(())
+}
+
+fn elapsed_ms(begun: Instant) -> u64 {
+    u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
+    let (dir, plan, archived) = (setup.data, setup.plan, setup.inventory);
+    let last = match plan.target {
+        RecoveryTarget::Lsn(lsn) => archived.segment_number(lsn),
+        RecoveryTarget::Immediate => archived.segment_number(setup.backup.stop),
+        _ => u64::MAX,
+    };
+    let replayed = archived.sizes.iter().filter(|((timeline, number), _)| {
+        *number <= last && plan.spans.iter().any(|span| span.contains(*timeline, *number))
+    });
+    let copied = if setup.copies_wal() {
+        replayed.map(|(_, bytes)| bytes).sum()
+    } else {
+        0
+    };
+    let free = free_bytes(dir)?;
+    // Replayed WAL is recycled, so only a bounded amount is on disk at a time.
+    let wal = plan.segments.saturating_mul(archived.segment_bytes).min(RESERVED_BYTES);
+    let needed = bytes
+        .saturating_add(bytes / 5)
+        .saturating_add(wal)
+        .saturating_add(copied)
+        .saturating_add(RESERVED_BYTES);
+    if free < needed {
+        return Err(format!(
+            "not enough free disk space on the volume of \"{}\": {} required, {} available",
+            dir.display(),
+            Size(needed),
+            Size(free)
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the restored files against the backup manifest with `pg_verifybackup`.
+async fn verify(archive: &Archive, data: &Path) -> Result<String, String> {
+    let mut command = archive.source.low_priority_command("pg_verifybackup");
+    // The WAL is replayed next, which is a stricter check than parsing it.
+    command.arg("--no-parse-wal").arg("--quiet").arg(data);
+    match temp_server::run_to_completion(command).await? {
+        None => Ok("not installed".to_owned()),
+        Some((true, _)) => Ok("ok".to_owned()),
+        Some((false, output)) => Err(format!("pg_verifybackup: {}", output.trim())),
+    }
+}
+
+async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, String> {
+    let mut command = archive.source.low_priority_command("pg_amcheck");
+    command
+        .args(["--all", "--install-missing", "--no-password"])
+        .arg(format!("--username={}", temp_server.superuser))
+        .arg(format!("--host={}", temp_server.sockets().display()))
+        .arg(format!("--port={PORT}"));
+    match temp_server::run_to_completion(command).await? {
+        None => Ok("not installed".to_owned()),
+        Some((true, _)) => Ok("ok".to_owned()),
+        Some((false, output))
+            if output.contains("is not available") || output.contains("could not open extension control") =>
+        {
+            Ok("amcheck is not installed".to_owned())
+        }
+        Some((false, output)) => Err(format!("pg_amcheck: {}", output.trim())),
+    }
+}
+
+/// Checks that the current epoch, which each new primary records in the database, is present if recovery has passed its
+/// position.
+async fn check_epoch(
+    archive: &Archive,
+    server: &TempServerClient,
+    reached: Lsn,
+    result: &mut DrillResult,
+) -> Result<(), String> {
+    let sequence = |name: &str| format!("pg_sequence_last_value(to_regclass('pgctl.{name}'))");
+    let mut sources = format!(
+        "SELECT {} AS epoch, to_timestamp({} / 1e6) AS at",
+        sequence("epoch"),
+        sequence("epoch_unix_us")
+    );
+    // pgctl 0.1 and 0.2 write a table.
+    let table = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.epochs') AND relkind = 'r'";
+    if server.value(table).await? == "1" {
+        sources.push_str(" UNION ALL SELECT epoch, at FROM pgctl.epochs");
+    }
+    let newest = format!(
+        "SELECT concat(epoch, ' ', at) FROM ({sources}) epochs WHERE epoch IS NOT NULL ORDER BY epoch DESC LIMIT 1"
+    );
+    let rows = server.rows(&newest).await?;
+    if rows.is_empty() {
+        return Ok(());
+    }
+    if let Some((epoch, at)) = rows.first().and_then(|row| row.split_once(' ')) {
+        result.newest_epoch = epoch.to_owned();
+        result.newest_epoch_at = at.to_owned();
+    }
+    let found: u64 = result.newest_epoch.parse().unwrap_or(0);
+    match (archive.view)().promotion {
+        Some((epoch, lsn)) if lsn <= reached && found < epoch => Err(format!(
+            "the restored database has no record of epoch {epoch}, written before {lsn}; its latest \
+             epoch is {found}"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Determines how recent the restored data is. The agent's commit probe records the time every second on a primary,
+/// regardless of client activity.
+async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult) -> Result<(), String> {
+    // Accept only a table, because a view of that name could run untrusted functions.
+    let table_exists = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
+    if server.value(table_exists).await? == "1" {
+        let canary = "SELECT (extract(epoch FROM max(at)) * 1000)::bigint FROM pgctl.pulse";
+        result.canary_unix_ms = server.value(canary).await?.parse().ok();
+    }
+    let sequence_query = "SELECT concat(pg_sequence_last_value(to_regclass('pgctl.pulse_unix_us')) / 1000)";
+    result.canary_unix_ms = result
+        .canary_unix_ms
+        .max(server.value(sequence_query).await?.parse().ok());
+    let replayed = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
+    let replayed: Option<u64> = server.value(replayed).await?.parse().ok();
+    result.reached_unix_ms = replayed.max(result.canary_unix_ms);
+    Ok(())
+}
+
+/// Returns settings that override the restored configuration: no network, no background work, little memory and no
+/// durability.
+fn settings(temp_server: &TempServer, target: &RecoveryTarget) -> Vec<(&'static str, String)> {
+    let text = str::to_owned;
+    let mut all = vec![
+        ("cluster_name", text("drill")),
+        ("listen_addresses", String::new()),
+        ("port", PORT.to_string()),
+        ("unix_socket_directories", temp_server.sockets().display().to_string()),
+        ("hba_file", temp_server.data().join(HBA_FILE).display().to_string()),
+        ("ssl", text("off")),
+        ("logging_collector", text("off")),
+        ("log_destination", text("stderr")),
+        // Preloaded libraries and subscriptions could otherwise run their jobs on this copy too.
+        ("shared_preload_libraries", String::new()),
+        ("session_preload_libraries", String::new()),
+        ("max_logical_replication_workers", text("0")),
+        ("autovacuum", text("off")),
+        ("shared_buffers", text("32MB")),
+        ("huge_pages", text("off")),
+        ("max_wal_size", text("1GB")),
+        ("fsync", text("off")),
+        ("full_page_writes", text("off")),
+    ];
+    if *target != RecoveryTarget::Latest {
+        all.push(("recovery_target_action", text("promote")));
+    }
+    all
+}

@@ -1,0 +1,267 @@
+//! Takes logical dumps of this node's server: each database in turn, then the global objects.
+
+use crate::{Archive, dump::directory_dump};
+use agent_core::units::Size;
+use agent_ports::wall_time::stamp;
+use proto::archive::{DumpEntry, DumpProgress};
+use repository::{Dump, DumpWriter, IncarnationKey, Repository, expire_dumps};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use tokio::io::AsyncReadExt;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+/// The size of the buffer for reading the dump program's output.
+const READ_BYTES: usize = 256 << 10;
+const SCHEDULED_ID_PREFIX: &str = "dump-";
+/// An unfinished dump counts as abandoned if it has not been written to for this long.
+const ABANDONED_MS: i64 = 2 * 86_400_000;
+
+pub(crate) struct DumpOptions {
+    pub id: String,
+    /// If empty, all databases that allow connections.
+    pub databases: Vec<String>,
+    pub globals: bool,
+    /// If no database is named, dump all of them even though `globals` is set.
+    pub all: bool,
+    /// When the dumps may be deleted, in Unix milliseconds.
+    pub keep_until_ms: Option<i64>,
+    /// The number of parallel connections per database, from 1 to 16.
+    pub jobs: u32,
+}
+
+/// Takes the dumps, and streams the progress and the result to a client.
+pub(crate) async fn run(
+    archive: &Arc<Archive>,
+    options: DumpOptions,
+    sender: mpsc::Sender<Result<DumpProgress, Status>>,
+) {
+    let mut done = Vec::new();
+    let outcome = dump_all(archive, &options, &sender, &mut done).await;
+    let last = DumpProgress {
+        database: String::new(),
+        bytes: 0,
+        ended: true,
+        error: outcome.err().unwrap_or_default(),
+        dumps: done,
+    };
+    // The client may have disconnected.
+    let _ = sender.send(Ok(last)).await;
+}
+
+/// Takes scheduled dumps, and deletes those of all but the last `keep` runs.
+pub(crate) async fn run_scheduled(
+    archive: Arc<Archive>,
+    id: String,
+    databases: Vec<String>,
+    keep: usize,
+    jobs: u32,
+) -> Result<String, String> {
+    let options = DumpOptions {
+        id,
+        all: databases.is_empty(),
+        globals: databases.is_empty(),
+        databases,
+        keep_until_ms: None,
+        jobs,
+    };
+    // No client receives the progress.
+    let (sender, _) = mpsc::channel(1);
+    let mut done = Vec::new();
+    dump_all(&archive, &options, &sender, &mut done).await?;
+    let stored: u64 = done.iter().map(|dump| dump.stored_bytes).sum();
+    let mut summary = format!("{} dumps, {} stored", done.len(), Size(stored));
+    if keep > 0 {
+        let deleted = expire_scheduled(&archive, keep).await;
+        summary += &deleted.map_or_else(
+            |error| format!("; could not delete older dumps: {error}"),
+            |deleted| format!("; {deleted} older dumps deleted"),
+        );
+    }
+    Ok(summary)
+}
+
+async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, String> {
+    let (incarnation, repositories) = archive.all_repositories().await?;
+    let mut deleted = 0;
+    for repository in &repositories {
+        let deleted_here = expire_dumps(
+            repository,
+            &incarnation,
+            SCHEDULED_ID_PREFIX,
+            keep,
+            now_ms().saturating_sub(ABANDONED_MS),
+        )
+        .await;
+        deleted = deleted_here.map_err(|error| error.to_string())?.max(deleted);
+    }
+    Ok(deleted)
+}
+
+async fn dump_all(
+    archive: &Arc<Archive>,
+    options: &DumpOptions,
+    sender: &mpsc::Sender<Result<DumpProgress, Status>>,
+    done: &mut Vec<DumpEntry>,
+) -> Result<(), String> {
+    let facts = archive.source.facts().await?;
+    let (incarnation, repositories) = archive.all_repositories().await?;
+    let mut databases = options.databases.clone();
+    if options.databases.is_empty() && (options.all || !options.globals) {
+        databases = all_databases(archive).await?;
+    }
+    let globals = options.globals || options.databases.is_empty();
+    let all = databases.into_iter().chain(globals.then(String::new));
+    for database in all {
+        let label = if database.is_empty() { "globals" } else { &database };
+        // The ID is part of object keys, so replace any special characters in the database name.
+        let sanitized: String = label
+            .chars()
+            .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
+            .collect();
+        let metadata = Dump {
+            node: archive.config.node.clone(),
+            database: database.clone(),
+            server_version: facts.server_version,
+            begun_ms: now_ms(),
+            keep_until_ms: options.keep_until_ms,
+            ..Dump::new(&format!("{}-{sanitized}-{}", options.id, done.len()), &incarnation)
+        };
+        let report_bytes = |bytes: u64| {
+            let progress = DumpProgress {
+                database: label.to_owned(),
+                bytes,
+                ended: false,
+                error: String::new(),
+                dumps: Vec::new(),
+            };
+            // Progress messages are dropped rather than waited for.
+            let _ = sender.try_send(Ok(progress));
+        };
+        let dump = if options.jobs > 1 && !database.is_empty() {
+            directory_dump::dump_in_parallel(archive, &repositories, &incarnation, metadata, options.jobs, report_bytes).await
+        } else {
+            dump_one(archive, &repositories, &incarnation, metadata, report_bytes).await
+        };
+        let dump = dump.map_err(|error| format!("{label}: {error}"))?;
+        tracing::info!(dump = dump.id, bytes = dump.bytes, "dump completed");
+        done.push(DumpEntry {
+            id: dump.id,
+            database: dump.database,
+            bytes: dump.bytes,
+            stored_bytes: dump.stored_bytes,
+        });
+    }
+    Ok(())
+}
+
+async fn dump_one(
+    archive: &Archive,
+    repositories: &[Repository],
+    incarnation: &IncarnationKey,
+    metadata: Dump,
+    progress: impl Fn(u64),
+) -> Result<Dump, String> {
+    let mut command = if metadata.database.is_empty() {
+        let mut command = client_command(archive, "pg_dumpall");
+        command.arg("--globals-only");
+        command
+    } else {
+        let mut command = client_command(archive, "pg_dump");
+        // The repository compresses the dump.
+        command.args(["--format=custom", "--compress=0"]);
+        command.arg(format!("--dbname={}", conninfo(&metadata.database)));
+        command
+    };
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = tokio::process::Command::from(command)
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| error.to_string())?;
+    let (Some(mut output), Some(mut errors)) = (child.stdout.take(), child.stderr.take()) else {
+        return Err("could not capture the output of the dump program".to_owned());
+    };
+    let stderr_text = tokio::spawn(async move {
+        let mut stderr_text = String::new();
+        // A read error only loses part of the error message.
+        let _ = errors.read_to_string(&mut stderr_text).await;
+        stderr_text
+    });
+    let mut writer = DumpWriter::begin(repositories, incarnation, metadata)
+        .await
+        .map_err(|error| error.to_string())?;
+    let (mut buffer, mut bytes) = (vec![0; READ_BYTES], 0);
+    loop {
+        let length = output.read(&mut buffer).await.map_err(|error| error.to_string())?;
+        if length == 0 {
+            break;
+        }
+        writer
+            .write(&buffer[..length])
+            .await
+            .map_err(|error| error.to_string())?;
+        bytes += length as u64;
+        progress(bytes);
+    }
+    let status = child.wait().await.map_err(|error| error.to_string())?;
+    if !status.success() {
+        let stderr_text = stderr_text.await.unwrap_or_default();
+        return Err(format!("{status}: {}", stderr_text.trim()));
+    }
+    writer.finish(now_ms()).await.map_err(|error| error.to_string())
+}
+
+async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
+    let mut command = client_command(archive, "psql");
+    command.args(["-AtX", "--dbname=postgres", "-c"]);
+    command.arg("SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1");
+    match crate::drill::temp_server::run_to_completion(command).await? {
+        Some((true, output)) => Ok(output.lines().map(str::to_owned).collect()),
+        Some((false, output)) => Err(format!("psql: {}", output.trim())),
+        None => Err(
+            "could not list databases: psql is not installed with the PostgreSQL binaries; specify the \
+             databases to dump"
+                .to_owned(),
+        ),
+    }
+}
+
+/// Builds a command for a PostgreSQL client program that connects to the local server.
+pub(crate) fn client_command(archive: &Archive, program: &str) -> Command {
+    let socket: &PathBuf = &archive.config.socket;
+    let mut command = archive.source.low_priority_command(program);
+    command
+        .arg("--no-password")
+        .arg(format!("--username={}", archive.source.superuser()));
+    if let Some(dir) = socket.parent() {
+        command.arg(format!("--host={}", dir.display()));
+    }
+    if let Some(port) = socket.extension().and_then(|port| port.to_str()) {
+        command.arg(format!("--port={port}"));
+    }
+    command
+}
+
+/// Returns a connection string for a database, whatever characters its name contains.
+pub(crate) fn conninfo(database: &str) -> String {
+    format!("dbname={}", pg_quote::conninfo_value(database))
+}
+
+pub(crate) fn now_ms() -> i64 {
+    i64::try_from(stamp().0).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_database_name_in_conninfo() {
+        assert_eq!(conninfo("shop"), "dbname=shop");
+        assert_eq!(conninfo(r"it's host=x \"), r"dbname='it\'s host=x \\'");
+    }
+}

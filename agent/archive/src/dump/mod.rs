@@ -1,0 +1,4 @@
+//! Takes logical dumps.
+
+pub(super) mod directory_dump;
+pub(super) mod dumps;

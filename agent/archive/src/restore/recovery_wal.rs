@@ -1,0 +1,312 @@
+//! Serves WAL to this node's server during an in-place restore, according to the recovery plan, and prefetches the
+//! following segments.
+//!
+//! The restored server archives nothing meanwhile, because its WAL is not yet part of the cluster's history.
+
+use crate::Archive;
+use crate::repositories::{RepositorySet, OpenRepository};
+use agent_core::cluster::{Command, RestoreCommand, RestorePhase};
+use agent_ports::wall_time::stamp;
+use agent_ports::{Consensus, ActiveRecoveryPlan};
+use futures::future::{BoxFuture, FutureExt, Shared};
+use repository::{Error, IncarnationKey, RecoveryPlan, Segment, WalFileContent, WalName};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+/// Limits on the following segments that are prefetched.
+const MAX_PREFETCH_BYTES: u64 = 64 << 20;
+const MAX_PREFETCH_SEGMENTS: u64 = 4;
+/// How long a prefetched segment is kept if it is not requested.
+const CACHE_TTL: Duration = Duration::from_secs(30);
+/// How often to check whether the WAL ended before the target, and how many consecutive checks must agree.
+const END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const END_CONFIRMATIONS: u32 = 3;
+/// A starting server requests its first segment about twice. This many requests mean that it found no further record.
+const REPEATS_AT_END: u32 = 5;
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The file's content, or `None` if recovery may treat it as nonexistent.
+type Outcome = Result<Option<Arc<Vec<u8>>>, Arc<Error>>;
+type PendingFetch = Shared<BoxFuture<'static, Outcome>>;
+
+/// Holds the recovery plan while an in-place restore runs on this node.
+pub(crate) struct RecoveryWalSource {
+    repository_set: Arc<RepositorySet>,
+    data_dir: PathBuf,
+    active: Mutex<Option<Arc<ActiveRecovery>>>,
+}
+
+struct ActiveRecovery {
+    plan: RecoveryPlan,
+    aside_wal: Option<PathBuf>,
+    round: u32,
+    ahead: Mutex<BTreeMap<String, PendingFetch>>,
+    progress: Mutex<ReplayProgress>,
+}
+
+/// The restored server's progress, inferred from its requests.
+#[derive(Debug, Default)]
+struct ReplayProgress {
+    /// The segment served last, and how many times in a row.
+    last: Option<(Segment, u32)>,
+    /// Whether the segment after that one does not exist.
+    ended: bool,
+}
+
+impl ReplayProgress {
+    fn record_served(&mut self, segment: Segment) {
+        let before = self.last.filter(|(last, _)| *last == segment);
+        self.last = Some((segment, before.map_or(1, |(_, times)| times.saturating_add(1))));
+        self.ended = false;
+    }
+
+    /// Returns the last segment once the server has replayed all WAL. A standby keeps requesting that segment.
+    fn last_segment(&self) -> Option<Segment> {
+        let (last, times) = self.last?;
+        (self.ended || times >= REPEATS_AT_END).then_some(last)
+    }
+}
+
+impl ActiveRecovery {
+    fn lock_progress(&self) -> MutexGuard<'_, ReplayProgress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_ahead(&self) -> MutexGuard<'_, BTreeMap<String, PendingFetch>> {
+        self.ahead.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl RecoveryWalSource {
+    pub(crate) fn new(repository_set: Arc<RepositorySet>, data_dir: PathBuf) -> RecoveryWalSource {
+        RecoveryWalSource {
+            repository_set,
+            data_dir,
+            active: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn set(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), String> {
+        let active = match plan {
+            None => None,
+            Some(given) => Some(Arc::new(ActiveRecovery {
+                plan: serde_json::from_str(&given.recovery_plan)
+                    .map_err(|error| format!("could not parse the recovery plan: {error}"))?,
+                aside_wal: given.aside_wal,
+                round: given.round,
+                ahead: Mutex::default(),
+                progress: Mutex::default(),
+            })),
+        };
+        *self.active.lock().unwrap_or_else(PoisonError::into_inner) = active;
+        Ok(())
+    }
+
+    fn active(&self) -> Option<Arc<ActiveRecovery>> {
+        self.active.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn is_active(&self) -> bool {
+        self.active().is_some()
+    }
+
+    /// Returns the last segment of the restored server's WAL, if it has reached the end in that round of the restore.
+    fn last_segment(&self, round: u32) -> Option<Segment> {
+        let active = self.active().filter(|active| active.round == round)?;
+        active.lock_progress().last_segment()
+    }
+
+    /// Fetches a file for the restored server. Returns `None` if no restore is active.
+    pub(crate) async fn fetch(&self, name: WalName) -> Option<Result<Option<Arc<Vec<u8>>>, String>> {
+        let active = self.active()?;
+        let ready = active.lock_ahead().remove(&name.to_string());
+        let ready = match ready {
+            Some(pending) => pending.await.ok().flatten(),
+            None => None,
+        };
+        // A failed or empty prefetch may be outdated, so fetch again.
+        let fetched = match ready {
+            Some(content) => Ok(Some(content)),
+            None => fetch_by_plan(&self.repository_set, &active, name).await,
+        };
+        let fetched = match fetched {
+            Ok(Some(content)) => self.validate(&active, name, content).await,
+            none => none,
+        };
+        if let WalName::Segment(segment) = name {
+            match &fetched {
+                Ok(Some(_)) => {
+                    active.lock_progress().record_served(segment);
+                    self.prefetch(&active, segment);
+                }
+                Ok(None) if active.plan.ends_before(segment) => active.lock_progress().ended = true,
+                _ => {}
+            }
+        }
+        if let Err(error) = &fetched {
+            tracing::warn!(file = %name, %error, "could not fetch WAL file; the restored server is waiting");
+        }
+        Some(fetched.map_err(|error| error.to_string()))
+    }
+
+    /// Rejects a segment that would create a tablespace in a forbidden location. This runs when the server requests the
+    /// segment, not at prefetch, because earlier WAL can change the result.
+    async fn validate(&self, active: &ActiveRecovery, name: WalName, content: Arc<Vec<u8>>) -> Outcome {
+        if let WalName::Segment(segment) = name {
+            let opened = plan_repository(&self.repository_set, active).await?;
+            active.plan
+                .validate_segment(&opened.plain, segment, &content, &self.data_dir)
+                .await?;
+        }
+        Ok(Some(content))
+    }
+
+    /// Starts fetching the segments after `segment`, and drops all other prefetches.
+    fn prefetch(&self, active: &Arc<ActiveRecovery>, segment: Segment) {
+        let count = (MAX_PREFETCH_BYTES / active.plan.segment_bytes.max(1)).clamp(1, MAX_PREFETCH_SEGMENTS);
+        let next = active.plan.next_segments(segment, usize::try_from(count).unwrap_or(1));
+        let mut ahead = active.lock_ahead();
+        ahead.retain(|known, _| next.iter().any(|next| next.to_string() == *known));
+        for segment in next {
+            let key = segment.to_string();
+            if ahead.contains_key(&key) {
+                continue;
+            }
+            let (repository_set, recovery) = (Arc::clone(&self.repository_set), Arc::clone(active));
+            let task = tokio::spawn(async move { fetch_by_plan(&repository_set, &recovery, WalName::Segment(segment)).await });
+            // If the task was aborted, the segment is fetched again on request.
+            let pending = async move { task.await.unwrap_or(Ok(None)) }.boxed().shared();
+            ahead.insert(key.clone(), pending.clone());
+            let recovery = Arc::downgrade(active);
+            tokio::spawn(async move {
+                drop(pending.await);
+                tokio::time::sleep(CACHE_TTL).await;
+                if let Some(active) = recovery.upgrade() {
+                    active.lock_ahead().remove(&key);
+                }
+            });
+        }
+    }
+}
+
+/// Reports to the cluster if the restored server has replayed all WAL without reaching its target, because a standby
+/// would wait forever. Runs until the archive is dropped.
+pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
+    let (mut reported, mut confirmations) = (None, 0);
+    loop {
+        tokio::time::sleep(END_CHECK_INTERVAL).await;
+        let Some(archive) = archive.upgrade() else { return };
+        let state = consensus.state();
+        let running = state.restores.running.as_ref().filter(|running| {
+            running.node == consensus.node_id() && running.phase == RestorePhase::Restoring
+        });
+        let at_end = running.and_then(|running| Some((running, archive.recovering.last_segment(running.round)?)));
+        let Some((running, last)) = at_end else {
+            confirmations = 0;
+            continue;
+        };
+        confirmations += 1;
+        let current = Some((running.id.clone(), running.round));
+        if confirmations < END_CONFIRMATIONS || reported == current {
+            continue;
+        }
+        let why = format!(
+            "{}: recovery target was not reached after replaying all available WAL (last segment: {last}); \
+             choose another target with \"pgctl restore --step\", or run \"pgctl restore --abort\"",
+            archive.config.node
+        );
+        let action = RestoreCommand::Trouble {
+            id: running.id.clone(),
+            round: running.round,
+            why,
+        };
+        let command = Command::Restore {
+            request: None,
+            act: Box::new(action),
+            at: stamp(),
+        };
+        match consensus.propose(command, PROPOSAL_TIMEOUT).await {
+            Ok(_) => reported = current,
+            Err(error) => {
+                tracing::warn!(%error, "could not report the restore error to the cluster; retrying")
+            }
+        }
+    }
+}
+
+/// Fetches a file according to the plan, without validating its records.
+async fn fetch_by_plan(repository_set: &RepositorySet, active: &ActiveRecovery, name: WalName) -> Outcome {
+    let opened = plan_repository(repository_set, active).await?;
+    let fetched = match active.plan.fetch(&opened.plain, name).await? {
+        Some(fetched) => Some(fetched.content),
+        None => read_set_aside_wal(active, name).await,
+    };
+    Ok(fetched.map(Arc::new))
+}
+
+/// Returns the repository that the restore was planned with.
+async fn plan_repository(repository_set: &RepositorySet, active: &ActiveRecovery) -> Result<OpenRepository, Arc<Error>> {
+    let plan = &active.plan;
+    let incarnation = IncarnationKey::from_parts(&plan.cluster, &plan.incarnation);
+    let (usable, last_error) = repository_set.usable(&incarnation).await;
+    let matching = usable
+        .into_iter()
+        .find(|opened| opened.plain.id() == plan.repository_id);
+    match (matching, last_error) {
+        (Some(opened), _) => Ok(opened),
+        (None, Some(last_error)) => Err(Arc::new(last_error)),
+        (None, None) => Err(Arc::new(Error::WrongRepository {
+            repository: plan.repository_id.clone(),
+            why: "the repository in the restore plan is no longer configured".to_owned(),
+        })),
+    }
+}
+
+/// Reads a segment from the data directory that was set aside. The last WAL before the cluster stopped may not have
+/// been archived.
+async fn read_set_aside_wal(active: &ActiveRecovery, name: WalName) -> Option<Vec<u8>> {
+    let plan = &active.plan;
+    let continues = match name {
+        // Up to there the repository must have it, and beyond the line it must not come from anywhere.
+        WalName::Segment(segment) => plan.reach.0 == segment.timeline && !plan.hole_beyond,
+        // The timeline may predate the archive. Standbys need its ancestors in the next history file to be rewound.
+        WalName::History(timeline) => plan.spans.iter().any(|span| span.timeline == timeline),
+        WalName::Partial(_) | WalName::Label(..) => false,
+    };
+    let dir = active.aside_wal.clone().filter(|_| continues)?;
+    let system_id = plan.incarnation.parse().ok().map(agent_core::pg::SystemId)?;
+    let reading =
+        tokio::task::spawn_blocking(move || os_account::read_large(dir.join(name.to_string())).ok());
+    let content = reading.await.ok().flatten()?;
+    // This rejects a recycled file, whose page header has another address.
+    WalFileContent::check(name, system_id, content.clone()).ok()?;
+    Some(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::pg::TimelineId;
+
+    #[test]
+    fn detects_end_from_repeated_or_missing_segment() {
+        let segment = |number| Segment::numbered(TimelineId(1), number, 16 << 20);
+        let mut progress = ReplayProgress {
+            ended: true,
+            ..ReplayProgress::default()
+        };
+        assert_eq!(progress.last_segment(), None, "it has not got anything yet");
+        for number in [4, 4, 5, 6, 6, 6, 6] {
+            progress.record_served(segment(number));
+            assert_eq!(progress.last_segment(), None, "{number}");
+        }
+        progress.record_served(segment(6));
+        assert_eq!(progress.last_segment(), Some(segment(6)));
+        progress.record_served(segment(7));
+        assert_eq!(progress.last_segment(), None, "it goes on");
+        progress.ended = true;
+        assert_eq!(progress.last_segment(), Some(segment(7)));
+    }
+}

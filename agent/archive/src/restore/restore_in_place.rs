@@ -1,0 +1,579 @@
+//! Plans an in-place restore of the whole cluster, and handles the requests of `pgctl restore --in-place`.
+
+use crate::Archive;
+use agent_core::cluster::{ClusterState, Command, RestoreCommand, RestorePoint, RestoreTarget};
+use agent_core::ids::RequestId;
+use agent_core::pg::{SystemId, TimelineId};
+use agent_core::units::Size;
+use agent_ports::grpc_error::refuse;
+use agent_ports::wall_time::stamp;
+use agent_ports::{Consensus, ActiveRecoveryPlan, PlannedRestore, ProposeError};
+use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
+use repository::{
+    BackupMetadata, RestoreEstimate, Inventory, IncarnationKey, TablespaceMapping, RestorePlan, RecoveryPlan, Repository, Tablespace, RecoveryTarget,
+    TimelineNote, RestoreRequest, backups, chain, first_commit_after, inventory, latest_drill_speed, plan_with_wal_search, required_space, show_time,
+    show_time_exactly, restored_sizes,
+};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::{Code, Status};
+
+/// How long to wait for a restore command to be committed.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The space reserved for replayed WAL, in addition to the backup's files.
+const WAL_RESERVE_BYTES: u64 = 256 << 20;
+
+impl Archive {
+    /// Plans the restore with the first repository that can reach the target.
+    pub(crate) async fn plan_in_place(
+        &self,
+        system_id: SystemId,
+        major: Option<u32>,
+        target: &Requested,
+    ) -> Result<InPlacePlan, String> {
+        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
+        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
+        let mut why = last_error.map_or_else(
+            || "no repository is available".to_owned(),
+            |error| error.to_string(),
+        );
+        for opened in usable {
+            match plan_with(&opened.plain, &incarnation, major, target).await {
+                Ok(found) => {
+                    let mappings = found.tablespaces.iter().map(|tablespace| self.map_tablespace(tablespace)).collect();
+                    return Ok(InPlacePlan {
+                        planned: found.planned,
+                        target: found.target,
+                        mappings,
+                    });
+                }
+                Err(error) => why = format!("{}: {error}", opened.plain.name()),
+            }
+        }
+        Err(why)
+    }
+
+    pub(crate) fn recover_in_place(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), String> {
+        self.recovering.set(order)
+    }
+
+    /// Maps a tablespace to its location on this node.
+    fn map_tablespace(&self, tablespace: &Tablespace) -> TablespaceMapping {
+        let location: PathBuf = tablespace.location.components().collect();
+        let here = self.config.tablespace_map.get(&location);
+        TablespaceMapping {
+            oid: tablespace.oid,
+            from: tablespace.location.clone(),
+            to: here.cloned().unwrap_or(location),
+            bytes: tablespace.bytes,
+        }
+    }
+
+    /// Checks the free space. The old data is kept alongside the restored data.
+    fn check_free_space(&self, plan: &InPlacePlan) -> Result<(), String> {
+        let location = self.config.data_dir.parent().unwrap_or(Path::new("/"));
+        let needed = with_headroom(plan.planned.bytes).saturating_add(WAL_RESERVE_BYTES);
+        let mut mappings = plan.mappings.clone();
+        mappings
+            .iter_mut()
+            .for_each(|location| location.bytes = with_headroom(location.bytes));
+        for space in required_space(location, needed, &mappings)? {
+            if space.free_bytes < space.needed_bytes {
+                let mappings: Vec<String> = space
+                    .places
+                    .iter()
+                    .map(|path| path.display().to_string())
+                    .collect();
+                return Err(format!(
+                    "not enough free disk space to restore next to the existing data: {} required on the \
+                     volume of {}, {} available",
+                    Size(space.needed_bytes),
+                    mappings.join(", "),
+                    Size(space.free_bytes)
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A target as the operator gave it. The replicated state holds times in milliseconds only.
+pub(crate) struct Requested {
+    pub target: RestoreTarget,
+    /// The microseconds to add to a target time.
+    pub microseconds: u16,
+}
+
+impl Requested {
+    fn point(&self) -> RecoveryTarget {
+        match &self.target.point {
+            RestorePoint::Immediate => RecoveryTarget::Immediate,
+            RestorePoint::Time(ms) => {
+                RecoveryTarget::Time(ms.saturating_mul(1_000).saturating_add(self.microseconds.into()))
+            }
+            RestorePoint::Lsn(lsn) => RecoveryTarget::Lsn(*lsn),
+            RestorePoint::Xid(xid) => RecoveryTarget::Xid(*xid),
+            RestorePoint::Name(name) => RecoveryTarget::Name(name.clone()),
+        }
+    }
+}
+
+/// A plan for reaching the target, with the tablespace locations on this node.
+pub(crate) struct InPlacePlan {
+    pub planned: PlannedRestore,
+    target: RestoreTarget,
+    mappings: Vec<TablespaceMapping>,
+}
+
+/// The plan that one repository yields.
+struct RepositoryPlan {
+    planned: PlannedRestore,
+    /// The target, with the results of the WAL search filled in, so that the search is not repeated while the cluster
+    /// is down.
+    target: RestoreTarget,
+    tablespaces: Vec<Tablespace>,
+}
+
+impl InPlacePlan {
+    fn lines(&self) -> Vec<String> {
+        let tablespace_lines = self.mappings.iter().map(|mapping| {
+            format!(
+                "tablespace {} at {}, {}",
+                mapping.oid,
+                mapping.to.display(),
+                Size(mapping.bytes)
+            )
+        });
+        self.planned.description.iter().cloned().chain(tablespace_lines).collect()
+    }
+}
+
+fn with_headroom(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / 5)
+}
+
+/// Returns the free space on the volume of `path`.
+pub(crate) fn free_bytes(path: &Path) -> Result<u64, String> {
+    let failed = |error| format!("{}: {error}", path.display());
+    let volume = nix::sys::statvfs::statvfs(path).map_err(failed)?;
+    #[expect(clippy::useless_conversion, reason = "its width differs between systems")]
+    let free = u64::from(volume.blocks_available()).saturating_mul(u64::from(volume.fragment_size()));
+    Ok(free)
+}
+
+async fn plan_with(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    major: Option<u32>,
+    requested: &Requested,
+) -> Result<RepositoryPlan, String> {
+    let target = &requested.target;
+    let entries = backups(repository, incarnation)
+        .await
+        .map_err(|error| error.to_string())?;
+    let archived = inventory(repository, incarnation)
+        .await
+        .map_err(|error| error.to_string())?;
+    let point = requested.point();
+    let restore_request = RestoreRequest {
+        target: &point,
+        backup: target.backup.as_deref(),
+        timeline: target.timeline,
+    };
+    let planned = plan_with_wal_search(repository, incarnation, &entries, &archived, &restore_request, |_| ()).await;
+    let planned = planned.map_err(|error| error.to_string())?;
+    let chain = chain(&entries, &planned.backup);
+    let chain = chain.ok_or_else(|| format!("backup \"{}\" no longer exists", planned.backup))?;
+    let (bytes, tablespaces) = restored_sizes(&chain);
+    let entry = chain.last().ok_or("restore plan contains no backup")?;
+    if let Some(major) = major.filter(|major| *major != entry.server_version / 10_000) {
+        return Err(format!(
+            "backup \"{}\" is from PostgreSQL {}, but the cluster runs PostgreSQL {major}",
+            entry.id,
+            entry.server_version / 10_000
+        ));
+    }
+    let recovery_plan = RecoveryPlan::from_plan(&planned, repository, incarnation, &archived);
+    // An unreadable drill result must not prevent the restore.
+    let speed = latest_drill_speed(repository, incarnation).await.ok().flatten();
+    let total_bytes = tablespaces.iter().fold(bytes, |sum, tablespace| sum + tablespace.bytes);
+    let estimate = RestoreEstimate::new(&planned, entry, total_bytes, &archived, speed.as_ref());
+    let mut lines = [describe(&planned, entry, &archived), estimate.lines()].concat();
+    lines.extend(repository::unreliable(&entries, &entry.id).map(|found| format!("WARNING   {found}")));
+    let mut resolved = target.clone();
+    if matches!(point, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
+        if target.backup.is_none() && planned.target_at.is_none() {
+            lines.push(
+                "MISSING   the target is not in the WAL archived since the oldest backup; recovery can \
+                 reach it only if it was written after the last archived segment"
+                    .to_owned(),
+            );
+        }
+        resolved.backup = Some(planned.backup.clone());
+        if archived.newest_timeline() != Some(planned.timeline) || archived.has_wal_outside(planned.timeline) {
+            resolved.timeline = Some(planned.timeline);
+        }
+    }
+    // A step to or from another history must restore the backup again.
+    if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
+        resolved.timeline = Some(timeline);
+    }
+    if let (RecoveryTarget::Time(us), 1..) = (&point, requested.microseconds) {
+        // Recovery to a time stops before the first later commit, so that position is an equivalent target.
+        let until = us - i64::from(target.exclusive);
+        let stop = first_commit_after(repository, incarnation, &archived, &planned, until).await;
+        resolved = RestoreTarget {
+            point: RestorePoint::Lsn(stop.map_err(|error| error.to_string())?),
+            exclusive: true,
+            backup: Some(planned.backup.clone()),
+            timeline: Some(planned.timeline),
+        };
+        lines.push(format!(
+            "stops     {}, the first commit after {}",
+            describe_target(&resolved),
+            show_time_exactly(until)
+        ));
+    }
+    let planned = PlannedRestore {
+        backup: entry.id.clone(),
+        bytes,
+        recovery_plan: serde_json::to_string(&recovery_plan).map_err(|error| error.to_string())?,
+        settings: settings(target, &planned, &archived),
+        description: lines,
+    };
+    Ok(RepositoryPlan {
+        planned,
+        target: resolved,
+        tablespaces,
+    })
+}
+
+/// Returns the recovery settings. The server pauses at the target, and only the cluster's promotion takes it further.
+fn settings(target: &RestoreTarget, planned: &RestorePlan, archived: &Inventory) -> Vec<(String, String)> {
+    let inclusive = if target.exclusive { "off" } else { "on" };
+    let all = [
+        ("recovery_target_inclusive", inclusive.to_owned()),
+        ("recovery_target_action", "pause".to_owned()),
+        ("hot_standby", "on".to_owned()),
+    ];
+    planned
+        .target_settings(archived)
+        .into_iter()
+        .chain(all)
+        .map(|(name, value)| (name.to_owned(), value))
+        .collect()
+}
+
+fn describe(planned: &RestorePlan, entry: &BackupMetadata, archived: &Inventory) -> Vec<String> {
+    let mut lines = vec![
+        format!(
+            "backup    {} of {}, ended {}, {}",
+            entry.id,
+            entry.node,
+            show_time(entry.ended_ms),
+            Size(entry.bytes)
+        ),
+        format!("timeline  {}", planned.describe_timeline(archived)),
+        format!(
+            "WAL       at most {} segments of {}, up to {}",
+            planned.segments,
+            Size(archived.segment_bytes),
+            planned.reach
+        ),
+    ];
+    if let Some(ms) = planned.reach_ms {
+        lines.push(format!(
+            "          archived until {}; later WAL is read from the node's data directory",
+            show_time(ms)
+        ));
+    }
+    lines.extend(
+        planned
+            .timeline_note
+            .iter()
+            .map(|note| format!("WARNING   {note}")),
+    );
+    lines.extend(planned.holes.iter().map(|gap| {
+        format!(
+            "MISSING   {} to {}: recovery cannot continue past this gap",
+            gap.first, gap.last
+        )
+    }));
+    lines
+}
+
+fn parse_target(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status> {
+    let wire = wire.ok_or_else(|| Status::invalid_argument("no recovery target specified"))?;
+    let invalid = || {
+        Status::invalid_argument(format!(
+            "invalid recovery target {:?} of type {:?}",
+            wire.value, wire.kind
+        ))
+    };
+    let mut microseconds = 0;
+    let point = match wire.kind.as_str() {
+        "immediate" => RestorePoint::Immediate,
+        "time" => {
+            let (ms, fraction) = wire.value.split_once('.').unwrap_or((wire.value.as_str(), "000"));
+            if fraction.len() != 3 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+                return Err(invalid());
+            }
+            microseconds = fraction.parse().map_err(|_| invalid())?;
+            RestorePoint::Time(ms.parse().map_err(|_| invalid())?)
+        }
+        "lsn" => RestorePoint::Lsn(wire.value.parse().map_err(|_| invalid())?),
+        "xid" => RestorePoint::Xid(wire.value.parse().map_err(|_| invalid())?),
+        // The name becomes a setting, and the server accepts at most 63 bytes.
+        "name" if (1..64).contains(&wire.value.len()) && !wire.value.contains(['\n', '\0']) => {
+            RestorePoint::Name(wire.value.clone())
+        }
+        _ => return Err(invalid()),
+    };
+    let target = RestoreTarget {
+        point,
+        exclusive: wire.exclusive,
+        backup: (!wire.backup.is_empty()).then(|| wire.backup.clone()),
+        timeline: (wire.timeline > 0).then_some(TimelineId(wire.timeline)),
+    };
+    Ok(Requested { target, microseconds })
+}
+
+fn show_requested(requested: &Requested) -> String {
+    match requested.point() {
+        RecoveryTarget::Time(us) if requested.microseconds > 0 => {
+            let before = if requested.target.exclusive {
+                "just before "
+            } else {
+                ""
+            };
+            format!("{before}{}", show_time_exactly(us))
+        }
+        _ => describe_target(&requested.target),
+    }
+}
+
+fn describe_target(target: &RestoreTarget) -> String {
+    let before = if target.exclusive { "just before " } else { "" };
+    match &target.point {
+        RestorePoint::Immediate => "the end of the backup".to_owned(),
+        RestorePoint::Time(ms) => format!("{before}{}", show_time(*ms)),
+        RestorePoint::Lsn(lsn) => format!("{before}{lsn}"),
+        RestorePoint::Xid(xid) => format!("{before}transaction {xid}"),
+        RestorePoint::Name(name) => format!("restore point {name}"),
+    }
+}
+
+/// Returns the state of the running restore, and the outcome of the last one.
+fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
+    // Read the index first, so that the state is at least as new.
+    let applied_index = consensus.applied_index();
+    let state = consensus.state();
+    let last = state.restores.past.last();
+    let last = last.map(|past| format!("{}: {}", show_time(past.at.0.cast_signed()), past.message));
+    let mut reply = RestoreClusterReply {
+        last: last.unwrap_or_default(),
+        applied_index,
+        next: "Preview a restore with \"pgctl restore --in-place --preview --to-time ...\".".to_owned(),
+        ..RestoreClusterReply::default()
+    };
+    let Some(running) = &state.restores.running else {
+        return reply;
+    };
+    running.phase.name().clone_into(&mut reply.phase);
+    reply.node = state.name_of(running.node);
+    reply.target = describe_target(&running.target);
+    reply.round = running.round;
+    reply.since_unix_ms = running.since.0;
+    reply.trouble = running.trouble.clone().unwrap_or_default();
+    if let Some(reached) = &running.reached {
+        reply.reached_lsn = reached.position.lsn.to_string();
+        reply.timeline = reached.position.timeline.0;
+        reply.backup.clone_from(&reached.backup);
+        reply.last_commit_unix_ms = reached.last_commit().map(|at| at.0);
+    }
+    reply.next = match (reply.phase.as_str(), reply.trouble.is_empty()) {
+        ("inspecting", _) => {
+            "Inspect the restored data on that node. Then run \"pgctl restore --commit\", \"pgctl restore \
+             --step\" with another target, or \"pgctl restore --abort\"."
+        }
+        (_, false) => {
+            "The step is retried automatically. Fix the reported error, or run \"pgctl restore --step\" \
+             with another target, or \"pgctl restore --abort\"."
+        }
+        _ => "Wait for the restore, or run \"pgctl restore --abort\" to revert it.",
+    }
+    .to_owned();
+    reply
+}
+
+/// Executes a restore request from `pgctl`. `preview` and `begin` must be sent to the node that will restore.
+pub(crate) async fn handle_request(
+    archive: Option<&Arc<Archive>>,
+    consensus: &Arc<dyn Consensus>,
+    request: RestoreClusterRequest,
+) -> Result<RestoreClusterReply, Status> {
+    let state = consensus.state();
+    let mut lines = Vec::new();
+    let action = match request.act.as_str() {
+        "status" => return Ok(status(consensus.as_ref())),
+        "preview" | "begin" => {
+            let target = parse_target(request.target)?;
+            let plan = preflight(archive, &state, &target, true).await?;
+            if request.act == "preview" {
+                let name = state.name_of(consensus.node_id());
+                return Ok(RestoreClusterReply {
+                    node: name,
+                    target: show_requested(&target),
+                    lines: plan.lines(),
+                    ..status(consensus.as_ref())
+                });
+            }
+            RestoreCommand::Begin {
+                node: consensus.node_id(),
+                target: plan.target,
+            }
+        }
+        "step" => {
+            let target = parse_target(request.target)?;
+            let plan = preflight(archive, &state, &target, false).await?;
+            lines = plan.lines();
+            RestoreCommand::Step { target: plan.target }
+        }
+        "commit" => RestoreCommand::Commit { round: request.round },
+        "abort" => RestoreCommand::Abort {
+            why: "by an operator".to_owned(),
+        },
+        other => {
+            return Err(Status::invalid_argument(format!(
+                "unrecognized restore action {other:?}"
+            )));
+        }
+    };
+    if !(1..=100).contains(&request.request.len()) {
+        return Err(Status::invalid_argument(
+            "request ID must be 1 to 100 characters long",
+        ));
+    }
+    let command = Command::Restore {
+        request: Some(RequestId(request.request)),
+        act: Box::new(action),
+        at: stamp(),
+    };
+    consensus
+        .propose(command, PROPOSAL_TIMEOUT)
+        .await
+        .map_err(|error| match error {
+            ProposeError::Rejected(rejected) => refuse(
+                Code::FailedPrecondition,
+                "restore-refused",
+                rejected.to_string(),
+                "Check \"pgctl restore --status\".",
+            ),
+            ProposeError::Unknown { .. } => refuse(
+                Code::Unknown,
+                "outcome-unknown",
+                error.to_string(),
+                "Check \"pgctl restore --status\".",
+            ),
+            error => refuse(
+                Code::Unavailable,
+                "no-raft-leader",
+                error.to_string(),
+                "Check \"pgctl status\".",
+            ),
+        })?;
+    Ok(RestoreClusterReply {
+        lines,
+        ..status(consensus.as_ref())
+    })
+}
+
+/// Checks that the restore is possible before anything is stopped, and returns its plan.
+async fn preflight(
+    archive: Option<&Arc<Archive>>,
+    state: &ClusterState,
+    target: &Requested,
+    check_space: bool,
+) -> Result<InPlacePlan, Status> {
+    let precondition_error = |id, why: String, hint| refuse(Code::FailedPrecondition, id, why, hint);
+    let archive = archive.ok_or_else(|| {
+        precondition_error(
+            "no-repository",
+            "this node has no repository, or is a witness".to_owned(),
+            "Choose another node with --node, or add [[archive.repositories]] to this node's node.toml.",
+        )
+    })?;
+    let system_id = state.system_id.ok_or_else(|| {
+        precondition_error(
+            "no-database",
+            "the cluster has no database yet".to_owned(),
+            "Use \"pgctl restore --into\" instead.",
+        )
+    })?;
+    let plan = archive
+        .plan_in_place(system_id, None, target)
+        .await
+        .map_err(|why| {
+            precondition_error(
+                "no-plan",
+                why,
+                "Check \"pgctl backup list\" and \"pgctl wal holes\".",
+            )
+        })?;
+    if check_space {
+        archive.check_free_space(&plan).map_err(|why| {
+            precondition_error(
+                "no-room",
+                why,
+                "Free disk space, or choose another node with --node.",
+            )
+        })?;
+    }
+    Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wire(kind: &str, value: &str) -> Option<RestoreClusterTarget> {
+        Some(RestoreClusterTarget {
+            kind: kind.to_owned(),
+            value: value.to_owned(),
+            ..RestoreClusterTarget::default()
+        })
+    }
+
+    #[test]
+    fn parses_valid_targets_and_rejects_others() {
+        for (kind, value) in [
+            ("time", "1"),
+            ("time", "1.001"),
+            ("lsn", "0/10"),
+            ("xid", "7"),
+            ("name", "a b"),
+            ("immediate", ""),
+        ] {
+            assert!(parse_target(wire(kind, value)).is_ok(), "{kind} {value}");
+        }
+        for (kind, value) in [
+            ("time", "noon"),
+            ("time", "1.5"),
+            ("lsn", "x"),
+            ("xid", "-1"),
+            ("name", ""),
+            ("name", "a\nb"),
+            ("", ""),
+        ] {
+            assert!(parse_target(wire(kind, value)).is_err(), "{kind} {value:?}");
+        }
+        assert!(parse_target(None).is_err());
+        let latest = parse_target(wire("immediate", "")).expect("a target").target;
+        assert_eq!(
+            (latest.backup, latest.timeline),
+            (None, None),
+            "empty fields mean no choice"
+        );
+    }
+}

@@ -1,0 +1,227 @@
+//! Restores a backup for a standby that has no data directory.
+
+use crate::Archive;
+use agent_core::cluster::RestoreTarget;
+use agent_core::decide::node::RestorableBackup;
+use agent_core::pg::SystemId;
+use agent_ports::{ActiveRecoveryPlan, TablespaceDirFactory, PlannedRestore, RestoreDestination, Restores};
+use futures::future::{BoxFuture, FutureExt};
+use repository::{
+    BackupMetadata, Destination, Error, IncarnationKey, TablespaceMapping, Repository, Seed, RestoreStats, backups, chain, inventory_for,
+    restore, unreliable,
+};
+use std::time::{Duration, Instant};
+
+/// How long a restore that has made progress waits for an unavailable store.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+impl Archive {
+    async fn newest_complete(&self, system_id: SystemId, major: u32) -> Result<Option<BackupMetadata>, String> {
+        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
+        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
+        let mut last_error = last_error.map(|error| error.to_string());
+        for opened in usable {
+            match newest_complete_in(&opened.plain, &incarnation, major).await {
+                Ok(Some(entry)) => return Ok(Some(entry)),
+                Ok(None) => {}
+                Err(error) => last_error = Some(error),
+            }
+        }
+        last_error.map_or(Ok(None), Err)
+    }
+
+    async fn restore_backup(&self, system_id: SystemId, id: &str, target: RestoreDestination) -> Result<(), String> {
+        let RestoreDestination {
+            target_dir: into,
+            create_tablespace_dir: place_tablespace,
+            previous,
+        } = target;
+        let seed = previous.map(|(data_dir, suffix)| Seed { data_dir, suffix });
+        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
+        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
+        let mut last_error = last_error.map_or_else(
+            || "backup not found in any repository".to_owned(),
+            |error| error.to_string(),
+        );
+        for opened in usable {
+            let entries = backups(&opened.plain, &incarnation)
+                .await
+                .map_err(|error| error.to_string())?;
+            let Some(entry) = entries.into_iter().find(|entry| entry.id == id) else {
+                continue;
+            };
+            let mappings = map_tablespaces(&entry, &place_tablespace)?;
+            let destination = Destination {
+                data_dir: &into,
+                mappings: &mappings,
+                delta: false,
+                seed: seed.clone(),
+            };
+            match restore_with_retries(&opened.plain, &entry, destination).await {
+                Ok(done) => {
+                    tracing::info!(
+                        backup = id,
+                        files = done.files,
+                        bytes = done.bytes,
+                        reused = done.kept_bytes,
+                        "restored backup"
+                    );
+                    return Ok(());
+                }
+                Err(error) => {
+                    tracing::warn!(backup = id, %error, "could not restore backup; trying the next repository");
+                    last_error = error.to_string();
+                    // The leftovers may be the cause, so the next attempt starts over.
+                    if matches!(error, Error::Refused { .. } | Error::File { .. }) {
+                        clear_directory(&into).map_err(|error| format!("{}: {error}", into.display()))?;
+                    }
+                }
+            }
+        }
+        Err(last_error)
+    }
+}
+
+/// Restores a backup, and resumes after a store outage if some progress has been made.
+async fn restore_with_retries(
+    repository: &Repository,
+    entry: &BackupMetadata,
+    destination: Destination<'_>,
+) -> Result<RestoreStats, Error> {
+    let (mut furthest, mut advanced) = (0, None);
+    loop {
+        let mut done = 0;
+        let result = restore(
+            repository,
+            entry,
+            destination.clone(),
+            |bytes| done += bytes,
+            |_| Ok(()),
+        )
+        .await;
+        if done > furthest {
+            (furthest, advanced) = (done, Some(Instant::now()));
+        }
+        match result {
+            Err(error) if error.is_outage() && advanced.is_some_and(|at| at.elapsed() < OUTAGE_TIMEOUT) => {
+                tracing::warn!(%error, "could not read the backup; retrying");
+                tokio::time::sleep(RETRY_AFTER).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+fn clear_directory(directory: &std::path::Path) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            os_account::remove_dir_all(path)?;
+        } else {
+            os_account::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
+fn map_tablespaces(entry: &BackupMetadata, place_tablespace: &TablespaceDirFactory) -> Result<Vec<TablespaceMapping>, String> {
+    let tablespaces = entry.tablespaces.iter();
+    let placed = tablespaces.map(|tablespace| {
+        Ok(TablespaceMapping {
+            oid: tablespace.oid,
+            from: tablespace.location.clone(),
+            to: place_tablespace(&tablespace.location)?,
+            bytes: tablespace.bytes,
+        })
+    });
+    placed.collect()
+}
+
+fn can_seed_standby(entry: &BackupMetadata, entries: &[BackupMetadata], major: u32) -> bool {
+    entry.server_version / 10_000 == major
+        && !entry.damaged_pages
+        && chain(entries, &entry.id).is_some()
+        && unreliable(entries, &entry.id).is_none()
+}
+
+/// Returns the newest eligible backup that has all its WAL, preferring the cluster's current timeline history.
+async fn newest_complete_in(repository: &Repository, incarnation: &IncarnationKey, major: u32) -> Result<Option<BackupMetadata>, String> {
+    let entries = backups(repository, incarnation)
+        .await
+        .map_err(|error| error.to_string())?;
+    let is_eligible = |entry: &&BackupMetadata| can_seed_standby(entry, &entries, major);
+    let mut candidates: Vec<&BackupMetadata> = entries.iter().rev().filter(is_eligible).collect();
+    let Some(newest) = candidates.first() else {
+        return Ok(None);
+    };
+    let failed = |error: repository::Error| error.to_string();
+    let mut archived = inventory_for(repository, incarnation, newest).await.map_err(failed)?;
+    let timeline = archived.newest_timeline();
+    candidates.sort_by_key(|entry| timeline.is_some_and(|newest| !entry.can_reach(&archived, newest)));
+    for entry in candidates {
+        if !entry.missing_wal(&archived).is_empty() {
+            archived
+                .add_segments_of(repository, incarnation, entry)
+                .await
+                .map_err(failed)?;
+        }
+        if entry.missing_wal(&archived).is_empty() {
+            return Ok(Some(entry.clone()));
+        }
+    }
+    Ok(None)
+}
+
+impl Restores for Archive {
+    fn newest(&self, system_id: SystemId, major: u32) -> BoxFuture<'_, Result<Option<RestorableBackup>, String>> {
+        async move {
+            let newest = self.newest_complete(system_id, major).await?;
+            Ok(newest.map(|entry| RestorableBackup {
+                id: entry.id.clone(),
+                timeline: entry.timeline,
+                start: entry.start,
+                stop: entry.stop,
+                bytes: entry.source_bytes(),
+            }))
+        }
+        .boxed()
+    }
+
+    fn restore(&self, system_id: SystemId, id: String, target: RestoreDestination) -> BoxFuture<'_, Result<(), String>> {
+        async move { self.restore_backup(system_id, &id, target).await }.boxed()
+    }
+
+    fn plan(
+        &self,
+        system_id: SystemId,
+        major: u32,
+        target: RestoreTarget,
+    ) -> BoxFuture<'_, Result<PlannedRestore, String>> {
+        let target = crate::restore::restore_in_place::Requested {
+            target,
+            microseconds: 0,
+        };
+        async move { Ok(self.plan_in_place(system_id, Some(major), &target).await?.planned) }.boxed()
+    }
+
+    fn set_recovery_plan(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), String> {
+        self.recover_in_place(order)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::backup::incremental::tests::chain_from_summaries;
+    use super::*;
+
+    #[test]
+    fn a_chain_from_wal_summaries_seeds_no_standby() {
+        let entries = chain_from_summaries();
+        let eligible: Vec<bool> = entries
+            .iter()
+            .map(|entry| can_seed_standby(entry, &entries, 18))
+            .collect();
+        assert_eq!(eligible, [true, false, false]);
+    }
+}

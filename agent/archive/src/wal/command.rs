@@ -1,0 +1,57 @@
+//! Builds the `archive_command` and `restore_command` values, which run `pgctl-wal`.
+
+use agent_ports::WalCommands;
+use std::path::{Path, PathBuf};
+
+/// Returns the path of the socket for `pgctl-wal`. It is in the server's socket directory, which the server's user can
+/// access.
+#[must_use]
+pub fn socket_path(socket_dir: &Path, port: u16) -> PathBuf {
+    socket_dir.join(format!(".pgctl-wal.{port}"))
+}
+
+/// Builds the server's WAL commands. `pgctl-wal` must be in the same directory as the agent's executable.
+///
+/// # Errors
+/// Fails if it is missing, because no WAL could be archived.
+pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
+    let helper = installed_program("pgctl-wal", "WAL archiving")?;
+    let command = |arguments: &str| format!("{} {} {arguments}", quoted(&helper), quoted(socket));
+    Ok(WalCommands {
+        push: command("push %p"),
+        follow: command("get-or-stream %f %p"),
+        exact: command("get %f %p"),
+        recover: command("get-or-wait %f %p"),
+    })
+}
+
+/// The path of a program that is installed with the agent.
+pub(crate) fn installed_program(name: &str, purpose: &str) -> Result<PathBuf, String> {
+    let agent_path =
+        std::env::current_exe().map_err(|error| format!("could not locate the agent executable: {error}"))?;
+    let program = agent_path.with_file_name(name);
+    if !program.is_file() {
+        return Err(format!(
+            "executable \"{}\" is required for {purpose} but does not exist; install it in the same \
+             directory as pgctl-agent",
+            program.display()
+        ));
+    }
+    Ok(program)
+}
+
+/// Quotes a path for the shell, and escapes `%`, which PostgreSQL treats as a placeholder.
+fn quoted(path: &Path) -> String {
+    pg_quote::wal_command_word(&path.to_string_lossy())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_paths_for_shell_and_server() {
+        assert_eq!(quoted(Path::new("/opt/a b")), "'/opt/a b'");
+        assert_eq!(quoted(Path::new("/o'brien/%p")), r"'/o'\''brien/%%p'");
+    }
+}

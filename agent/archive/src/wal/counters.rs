@@ -1,0 +1,133 @@
+//! Archiving statistics since the agent started, the events that result from them, and the error type of archiving.
+
+use crate::Archive;
+use crate::wal::discarded_wal::propose;
+use agent_core::cluster::Command;
+use agent_core::units::HumanDuration;
+use agent_ports::Consensus;
+use repository::{Error, PutOutcome, WalName};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// The minimum interval between reports of damage and repairs to the cluster.
+const EVENT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Archiving counters and the most recent events.
+#[derive(Debug, Default, Clone)]
+pub(crate) struct ArchiveCounters {
+    pub archived: u64,
+    pub already_archived: u64,
+    pub failed: u64,
+    pub quarantined: u64,
+    /// Damaged WAL segments, and backups with damaged pages.
+    pub damaged: u64,
+    pub discarded: u64,
+    /// The kinds and texts of events that are not recorded yet.
+    pub events: Vec<(&'static str, String)>,
+    /// The file name, and the Unix time in milliseconds.
+    pub last_archived: Option<(String, u64)>,
+    pub last_error: Option<(String, u64)>,
+    /// The last file that was reported as blocking the archiver.
+    pub blocked_by: Option<String>,
+}
+
+impl ArchiveCounters {
+    pub(crate) fn record_archived(&mut self, name: WalName, stored: PutOutcome, now_ms: u64) {
+        self.archived += 1;
+        self.already_archived += u64::from(matches!(stored, PutOutcome::AlreadyStored | PutOutcome::Superseded(_)));
+        self.last_archived = Some((name.to_string(), now_ms));
+    }
+
+    pub(crate) fn record_discarded(&mut self, error: &PushError, now_ms: u64) {
+        self.discarded += 1;
+        self.last_error = Some((format!("WAL segment discarded: {error}"), now_ms));
+    }
+
+    pub(crate) fn record_failure(&mut self, error: &PushError, now_ms: u64) {
+        self.failed += 1;
+        self.quarantined += u64::from(matches!(error, PushError::Repository(Error::Conflict { .. })));
+        self.last_error = Some((error.to_string(), now_ms));
+    }
+}
+
+/// Records damage and repairs as cluster events, until the archive is dropped.
+pub(crate) async fn publish_events(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
+    loop {
+        let Some(archive) = archive.upgrade() else { return };
+        let mut by_kind: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for (kind, text) in archive.pusher.take_events() {
+            by_kind.entry(kind).or_default().push(text);
+        }
+        for (kind, texts) in by_kind {
+            let text = match texts.as_slice() {
+                [first, more @ ..] if !more.is_empty() => format!("{first} (and {} more)", more.len()),
+                single => single.concat(),
+            };
+            let note = |at| Command::Note {
+                kind: kind.to_owned(),
+                text: text.clone(),
+                at,
+            };
+            if !propose(&consensus, note).await {
+                archive.pusher.record(kind, text);
+            }
+        }
+        drop(archive);
+        tokio::time::sleep(EVENT_INTERVAL).await;
+    }
+}
+
+const REMEDY: &str = "see \"Rejected WAL files\" in docs/repository-maintenance.md";
+
+/// The reason why a file was not archived.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PushError {
+    #[error(transparent)]
+    Repository(#[from] Error),
+    /// The content does not match the name. The text names the file and the mismatch.
+    #[error("{0}, and not every repository has an intact copy; {REMEDY}")]
+    Rejected(String),
+    #[error("invalid WAL file name \"{0}\"; {REMEDY}")]
+    InvalidName(String),
+    #[error("could not read WAL file \"{name}\": {error}; {REMEDY}")]
+    Read { name: String, error: std::io::Error },
+    #[error("cannot archive WAL file \"{name}\" yet: a later timeline is reserved but has not started")]
+    TimelinePending { name: String },
+    #[error("data directory of this node is not readable yet")]
+    NoIdentity,
+    #[error("the agent has not loaded its cluster ID yet")]
+    NoClusterId,
+    #[error("archiving of WAL file \"{name}\" timed out during server shutdown; the file is kept")]
+    ShuttingDown { name: String },
+    #[error("WAL archiving timed out after {}", HumanDuration(*.0))]
+    Timeout(Duration),
+    #[error("WAL archiving was interrupted")]
+    Interrupted,
+}
+
+impl PushError {
+    /// Whether this one file is the cause, so that every retry fails in the same way.
+    pub(crate) fn is_about_file(&self) -> bool {
+        match self {
+            PushError::Rejected(_)
+            | PushError::InvalidName(_)
+            | PushError::Repository(Error::Conflict { .. } | Error::Damaged { .. }) => true,
+            // PostgreSQL removes the status file of a segment that no longer exists.
+            PushError::Read { error, .. } => error.kind() != std::io::ErrorKind::NotFound,
+            _ => false,
+        }
+    }
+
+    /// Returns the repository that currently rejects all writes, if that is the cause.
+    pub(crate) fn failing_repository(&self) -> Option<&str> {
+        match self {
+            // These errors concern only one file.
+            PushError::Repository(
+                Error::Conflict { .. } | Error::Refused { .. } | Error::Damaged { .. },
+            ) => None,
+            PushError::Repository(error) => error.repository(),
+            _ => None,
+        }
+    }
+}

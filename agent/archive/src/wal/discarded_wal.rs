@@ -1,0 +1,339 @@
+//! Tracks the WAL that was discarded because the unarchived WAL exceeded `wal_queue_max_bytes`.
+//!
+//! A discard is recorded durably on this node before the server is allowed to recycle the segment. It is then reported
+//! to the cluster, recorded in the repositories once they are reachable, and followed by a full backup.
+
+use crate::Archive;
+use agent_core::cluster::{Command, JobCommand, JobKind};
+use agent_core::time::WallTime;
+use agent_ports::Consensus;
+use agent_ports::durable;
+use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::wall_time::stamp;
+use repository::{DiscardedWal, record_discarded_wal, still_missing};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+/// The state file that lists discarded segments until all repositories have recorded them.
+const LIST_FILE: &str = "given-up.json";
+/// The names of a damaged list before and after the damage is reported.
+const DAMAGED_FILE: &str = "given-up.damaged";
+const REPORTED_FILE: &str = "given-up.damaged.told";
+/// The interval between attempts to record the discards in the repositories.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum interval between cluster events. One event per segment would flood the history.
+const EVENT_INTERVAL: Duration = Duration::from_secs(60);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The segments that this node has discarded and that are not yet recorded in every repository.
+pub(crate) struct DiscardList {
+    path: PathBuf,
+    state: Mutex<ListState>,
+}
+
+#[derive(Default)]
+struct ListState {
+    names: Vec<String>,
+    /// The error from reading the file. No segment is discarded while it is set.
+    read_error: Option<String>,
+}
+
+impl DiscardList {
+    pub(crate) fn open(state_dir: &Path) -> DiscardList {
+        let path = state_dir.join(LIST_FILE);
+        let state = Mutex::new(load(&path));
+        DiscardList { path, state }
+    }
+
+    /// Durably adds `name` to the list. The segment may be discarded only after this succeeds.
+    pub(crate) fn add(&self, name: &str) -> std::io::Result<()> {
+        self.change(|names| {
+            if names.iter().all(|existing| existing != name) {
+                names.push(name.to_owned());
+            }
+        })
+    }
+
+    /// Returns the listed segments, or the error from reading the list.
+    fn names(&self) -> Result<Vec<String>, String> {
+        self.read(&mut self.lock_state())
+    }
+
+    fn read(&self, state: &mut ListState) -> Result<Vec<String>, String> {
+        if state.read_error.is_some() {
+            *state = load(&self.path);
+        }
+        match &state.read_error {
+            Some(why) => Err(why.clone()),
+            None => Ok(state.names.clone()),
+        }
+    }
+
+    /// Returns the path of a damaged list whose loss has not been reported yet.
+    fn damaged(&self) -> Option<PathBuf> {
+        let path = self.path.with_file_name(DAMAGED_FILE);
+        path.exists().then_some(path)
+    }
+
+    fn mark_damage_reported(&self) -> std::io::Result<()> {
+        set_aside(&self.path.with_file_name(DAMAGED_FILE), REPORTED_FILE)
+    }
+
+    fn remove(&self, recorded: &[String]) -> std::io::Result<()> {
+        self.change(|names| names.retain(|name| !recorded.contains(name)))
+    }
+
+    fn lock_state(&self) -> MutexGuard<'_, ListState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Vec<String>)) -> std::io::Result<()> {
+        let mut state = self.lock_state();
+        let mut changed = self.read(&mut state).map_err(std::io::Error::other)?;
+        change(&mut changed);
+        let text = checksummed::encode(&serde_json::to_string(&changed)?);
+        durable::replace(&self.path, text.as_bytes())?;
+        state.names = changed;
+        Ok(())
+    }
+}
+
+/// Reads the list. A damaged file is renamed, so that it is neither mistaken for an empty list nor overwritten.
+fn load(path: &Path) -> ListState {
+    let read_error = |error: std::io::Error| ListState {
+        read_error: Some(format!("{}: {error}", path.display())),
+        ..ListState::default()
+    };
+    let bytes = match std::fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return ListState::default(),
+        Err(error) => return read_error(error),
+    };
+    let names = match checksummed::decode(&bytes) {
+        Checksummed::Valid(text) => serde_json::from_str(text).ok(),
+        // Older agents wrote the file without a checksum.
+        Checksummed::Plain(bytes) => serde_json::from_slice(bytes).ok(),
+        Checksummed::Damaged => None,
+    };
+    match names {
+        Some(names) => ListState { names, read_error: None },
+        None => match set_aside(path, DAMAGED_FILE) {
+            Ok(()) => ListState::default(),
+            Err(error) => read_error(error),
+        },
+    }
+}
+
+fn set_aside(path: &Path, name: &str) -> std::io::Result<()> {
+    std::fs::rename(path, path.with_file_name(name))?;
+    std::fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
+}
+
+/// Reports and records discarded WAL, until the archive is dropped.
+pub(crate) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
+    let mut reported = 0;
+    let mut reported_at: Option<Instant> = None;
+    loop {
+        let Some(archive) = archive.upgrade() else { return };
+        let discarded = archive.pusher.counters().discarded;
+        match archive.pusher.discard_list().names() {
+            Ok(names) => {
+                if discarded > reported
+                    && reported_at.is_none_or(|at| at.elapsed() >= EVENT_INTERVAL)
+                    && report_discards(&archive, &consensus, discarded - reported, &names).await
+                {
+                    (reported, reported_at) = (discarded, Some(Instant::now()));
+                }
+                if !names.is_empty()
+                    && let Err(error) = record_in_repositories(&archive, &consensus, names).await
+                {
+                    tracing::warn!(
+                        error,
+                        "could not record discarded WAL in every repository; retrying"
+                    );
+                }
+            }
+            Err(error) => tracing::error!(
+                error,
+                "could not read the list of discarded WAL segments; wal_queue_max_bytes is not enforced \
+                 until it is readable, so monitor free disk space in pg_wal"
+            ),
+        }
+        if let Some(path) = archive.pusher.discard_list().damaged()
+            && let Err(error) = report_damaged_list(&archive, &consensus, &path).await
+        {
+            tracing::error!(error, "list of discarded WAL segments is damaged");
+        }
+        drop(archive);
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn report_discards(archive: &Archive, consensus: &Arc<dyn Consensus>, count: u64, names: &[String]) -> bool {
+    let text = format!(
+        "{}: discarded {count} unarchived WAL segments because wal_queue_max_bytes was exceeded; the last \
+         was {}",
+        archive.config.node,
+        names.last().map_or("", String::as_str)
+    );
+    propose(consensus, |at| Command::Note {
+        kind: "wal-given-up".to_owned(),
+        text,
+        at,
+    })
+    .await
+}
+
+/// Reports that the list of discarded segments is lost, and requests a full backup that covers any gap. Gaps are still
+/// detected from the missing segments, and none is attributed to a discard by guessing.
+async fn report_damaged_list(
+    archive: &Archive,
+    consensus: &Arc<dyn Consensus>,
+    path: &Path,
+) -> Result<(), String> {
+    let why = format!(
+        "{}: list of discarded WAL segments \"{}\" is damaged, so the WAL archive may have unrecorded gaps; \
+         see \"pgctl wal holes\"",
+        archive.config.node,
+        path.with_file_name(REPORTED_FILE).display()
+    );
+    if !request_full_backup(consensus, why.clone()).await {
+        return Err("could not request a full backup".to_owned());
+    }
+    let recorded = propose(consensus, |at| Command::Note {
+        kind: "wal-given-up".to_owned(),
+        text: why,
+        at,
+    });
+    if !recorded.await {
+        return Err("could not record the cluster event".to_owned());
+    }
+    let reported = archive.pusher.discard_list().mark_damage_reported();
+    reported.map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Records the discarded segments in every repository that lacks them, requests a full backup, and removes them from
+/// the list.
+async fn record_in_repositories(archive: &Archive, consensus: &Arc<dyn Consensus>, names: Vec<String>) -> Result<(), String> {
+    let (incarnation, repositories) = archive.all_repositories().await?;
+    let mut missing = 0;
+    for repository in &repositories {
+        let segments = still_missing(repository, &incarnation, &names)
+            .await
+            .map_err(|error| error.to_string())?;
+        if segments.is_empty() {
+            continue;
+        }
+        missing = segments.len().max(missing);
+        let record = DiscardedWal {
+            node: archive.config.node.clone(),
+            segments,
+            at_ms: i64::try_from(stamp().0).unwrap_or(i64::MAX),
+            why: "unarchived WAL exceeded wal_queue_max_bytes".to_owned(),
+        };
+        record_discarded_wal(repository, &incarnation, &record)
+            .await
+            .map_err(|error| error.to_string())?;
+    }
+    if missing > 0 {
+        let why = format!(
+            "{missing} segments are missing from the WAL archive: discarded by {}",
+            archive.config.node
+        );
+        if !request_full_backup(consensus, why).await {
+            return Err("could not request a full backup".to_owned());
+        }
+    }
+    let removed = archive.pusher.discard_list().remove(&names);
+    removed.map_err(|error| error.to_string())
+}
+
+/// Requests a full backup as a scheduled job, so that the cluster chooses a node and retries on another if that one
+/// fails.
+pub(crate) async fn request_full_backup(consensus: &Arc<dyn Consensus>, why: String) -> bool {
+    propose(consensus, |at| {
+        Command::Duty(Box::new(JobCommand::Order {
+            kind: JobKind::Backup,
+            why,
+            at,
+        }))
+    })
+    .await
+}
+
+pub(crate) async fn propose(
+    consensus: &Arc<dyn Consensus>,
+    command: impl FnOnce(WallTime) -> Command,
+) -> bool {
+    match consensus.propose(command(stamp()), PROPOSAL_TIMEOUT).await {
+        Ok(_) => true,
+        Err(error) => {
+            tracing::warn!(%error, "could not update the cluster state");
+            false
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_survives_restart_until_recorded() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let list = DiscardList::open(dir.path());
+        for name in ["a", "b", "a"] {
+            list.add(name).expect("writable");
+        }
+        let names = |list: &DiscardList| list.names().expect("it is whole");
+        let again = DiscardList::open(dir.path());
+        assert_eq!(names(&again), ["a", "b"]);
+        again.remove(&["a".to_owned()]).expect("writable");
+        assert_eq!(names(&DiscardList::open(dir.path())), ["b"]);
+        assert_eq!(again.damaged(), None);
+        assert!(
+            DiscardList::open(&dir.path().join("nowhere")).add("c").is_err(),
+            "a failed write must be reported"
+        );
+    }
+
+    #[test]
+    fn damaged_list_is_kept_until_reported() {
+        let intact = checksummed::encode(r#"["000000010000000000000007"]"#);
+        let flipped = intact.replace("07", "06");
+        for damage in ["", "[\"0000", "sealed\n", flipped.as_str(), "\0\0\0\0"] {
+            let dir = tempfile::tempdir().expect("a folder");
+            std::fs::write(dir.path().join(LIST_FILE), damage).expect("written");
+            let list = DiscardList::open(dir.path());
+            let kept = list.damaged().expect("it is known to be damaged");
+            list.add("b").expect("goes on");
+            let again = DiscardList::open(dir.path());
+            assert_eq!(again.names(), Ok(vec!["b".to_owned()]), "{damage:?}");
+            assert_eq!(
+                again.damaged(),
+                Some(kept.clone()),
+                "{damage:?}: also after a restart"
+            );
+            assert_eq!(std::fs::read(&kept).expect("kept"), damage.as_bytes());
+            again.mark_damage_reported().expect("renamed");
+            assert_eq!(DiscardList::open(dir.path()).damaged(), None, "{damage:?}");
+        }
+    }
+
+    #[test]
+    fn reads_old_format_and_rejects_adds_while_unreadable() {
+        let dir = tempfile::tempdir().expect("a folder");
+        std::fs::write(dir.path().join(LIST_FILE), r#"["a"]"#).expect("written");
+        let list = DiscardList::open(dir.path());
+        list.add("b").expect("writable");
+        let names = DiscardList::open(dir.path()).names();
+        assert_eq!(names, Ok(vec!["a".to_owned(), "b".to_owned()]));
+        let other = tempfile::tempdir().expect("a folder");
+        std::fs::create_dir(other.path().join(LIST_FILE)).expect("a directory in place of the file");
+        let list = DiscardList::open(other.path());
+        assert!(list.names().is_err() && list.add("c").is_err());
+        std::fs::remove_dir(other.path().join(LIST_FILE)).expect("mended");
+        list.add("c").expect("goes on");
+    }
+}

@@ -1,0 +1,527 @@
+//! Fetches WAL for this node's server from other nodes or from the repositories.
+//!
+//! Fetched files and the prefetched following segments are cached in memory briefly. A miss is remembered for only a
+//! second.
+//!
+//! Invariant: WAL past the point where the cluster left a timeline is never served.
+
+use crate::ArchiveConfig;
+use crate::wal::fetch_policy::{FetchPolicy, FetchAction, SERVE_TIMEOUT};
+use crate::wal::local_wal;
+use crate::wal::peers::Peers;
+use crate::wal::timeline_check::{TimelineStatus, classify_segment};
+use crate::repositories::RepositorySet;
+use crate::cluster_view::ArchiveView;
+use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
+use agent_core::units::HumanDuration;
+use agent_ports::BackupSource;
+use agent_ports::wall_time::stamp;
+use futures::StreamExt;
+use futures::future::{BoxFuture, FutureExt, Shared};
+use futures::stream::FuturesUnordered;
+use repository::{Error, IncarnationKey, Repository, Segment, WalFileContent, WalName, repair_segment};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Limits on the following segments that are prefetched.
+const MAX_PREFETCH_BYTES: u64 = 64 << 20;
+const MAX_PREFETCH_SEGMENTS: u64 = 4;
+/// How long a fetched file stays in the cache.
+const CACHE_TTL: Duration = Duration::from_secs(30);
+/// How long a miss is remembered before the file is searched for again.
+const MISS_TTL: Duration = Duration::from_secs(1);
+/// How often a waiting request checks that the node still follows a primary.
+const FOLLOW_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// How long to wait for one repository before also trying the next.
+const HEDGE_DELAY: Duration = Duration::from_secs(3);
+/// How long a rewind may wait for a file.
+const REWIND_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// If the server requests a complete local segment this many times in a row, the local copy is assumed to be unusable.
+const MAX_LOCAL_RETRIES: u32 = 3;
+
+/// The reason why a file was not served.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error(transparent)]
+    Repository(#[from] Error),
+    #[error("data directory of this node is not readable yet")]
+    NoIdentity,
+    #[error("WAL is not fetched while this node follows no primary")]
+    NotFollowing,
+    #[error("streaming replication is tried before the WAL archive")]
+    StreamFirst,
+    #[error("WAL fetch is in progress")]
+    BeingFetched,
+    #[error("WAL fetch timed out after {}", HumanDuration(*.0))]
+    Timeout(Duration),
+    #[error("timeline history is not known yet: a later timeline is reserved but has not started")]
+    TimelinePending,
+    #[error("WAL fetch was interrupted")]
+    Interrupted,
+}
+
+/// The file's content, or `None` if it does not exist.
+type Outcome = Result<Option<Arc<Vec<u8>>>, Arc<FetchError>>;
+type PendingFetch = Shared<BoxFuture<'static, Outcome>>;
+
+/// Fetch statistics since the agent started.
+#[derive(Debug, Default, Clone)]
+pub(crate) struct FetchCounters {
+    pub from_peers: u64,
+    pub from_repositories: u64,
+    /// The last file fetched, and the Unix time in milliseconds.
+    pub last: Option<(String, u64)>,
+    /// The last error since that fetch.
+    pub error: String,
+}
+
+pub(crate) struct Fetcher {
+    config: ArchiveConfig,
+    source: Arc<dyn BackupSource>,
+    repository_set: Arc<RepositorySet>,
+    view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    pub(crate) peers: Peers,
+    cache: Mutex<FetchCache>,
+    counters: Mutex<FetchCounters>,
+}
+
+/// The fetched and pending files, and the history of the server's requests.
+#[derive(Default)]
+struct FetchCache {
+    /// The epoch in which all entries were fetched.
+    epoch: u64,
+    files: BTreeMap<String, PendingFetch>,
+    missed: BTreeMap<String, Instant>,
+    policy: FetchPolicy,
+    /// The segment requested last, and how many times the request was repeated.
+    repeated: Option<(Segment, u32)>,
+}
+
+impl Fetcher {
+    pub(crate) fn new(
+        config: ArchiveConfig,
+        source: Arc<dyn BackupSource>,
+        repository_set: Arc<RepositorySet>,
+        view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    ) -> Fetcher {
+        Fetcher {
+            peers: Peers::new(config.connector.clone()),
+            config,
+            source,
+            repository_set,
+            view,
+            cache: Mutex::default(),
+            counters: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn counters(&self) -> FetchCounters {
+        self.lock_counters().clone()
+    }
+
+    fn lock_counters(&self) -> MutexGuard<'_, FetchCounters> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_cache(&self) -> MutexGuard<'_, FetchCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn follower_view(&self) -> Result<ArchiveView, Arc<FetchError>> {
+        let view = (self.view)();
+        if view.follows {
+            Ok(view)
+        } else {
+            Err(Arc::new(FetchError::NotFollowing))
+        }
+    }
+
+    /// Answers a standby's request from memory. An error makes the standby try streaming.
+    pub(crate) async fn fetch_for_standby(self: &Arc<Self>, name: WalName) -> Outcome {
+        let view = self.follower_view()?;
+        self.lock_cache().enter_epoch(view.epoch);
+        let outcome = match name {
+            WalName::Segment(segment) => self.segment_for_standby(segment, &view).await,
+            WalName::History(timeline) if timeline.0 <= 1 || timeline > view.timeline => Ok(None),
+            WalName::History(timeline) => match local_wal::history(&self.config.data_dir, timeline) {
+                Some((_, content)) => Ok(Some(Arc::new(content))),
+                None => self.history_for_standby(timeline, &view),
+            },
+            WalName::Partial(_) | WalName::Label(..) => Ok(None),
+        };
+        // The node may have pledged to another epoch meanwhile.
+        self.follower_view()?;
+        outcome
+    }
+
+    /// Serves a history file only once all that lead to the cluster's timeline are available. The server probes
+    /// consecutive numbers, stops at the first missing file, and follows the last one that it found.
+    fn history_for_standby(self: &Arc<Self>, timeline: TimelineId, view: &ArchiveView) -> Outcome {
+        let Some(history) = self.complete_history_after(timeline, view) else {
+            return Err(Arc::new(FetchError::BeingFetched));
+        };
+        if history.end_of(timeline).is_none() {
+            // The number is unused, or was reserved by a grant without a promotion, so no file may exist. Serve a
+            // placeholder.
+            return Ok(Some(Arc::new(TimelineHistory::PLACEHOLDER.as_bytes().to_vec())));
+        }
+        let name = WalName::History(timeline);
+        self.cached(name).unwrap_or_else(|| {
+            self.start_fetch(name);
+            Err(Arc::new(FetchError::BeingFetched))
+        })
+    }
+
+    /// Returns the history of the cluster's timeline, if it and the histories of all ancestors after `timeline` are
+    /// available. Starts fetching any that are not.
+    fn complete_history_after(self: &Arc<Self>, timeline: TimelineId, view: &ArchiveView) -> Option<TimelineHistory> {
+        let history = self.available_history(view.timeline)?;
+        let ancestors = history.switches.iter().map(|switch| switch.timeline);
+        let missing = ancestors
+            .filter(|ancestor| *ancestor > timeline && self.available_history(*ancestor).is_none())
+            .count();
+        (missing == 0).then_some(history)
+    }
+
+    /// Returns a history from `pg_wal` or the cache. Otherwise starts fetching it.
+    fn available_history(self: &Arc<Self>, timeline: TimelineId) -> Option<TimelineHistory> {
+        let name = WalName::History(timeline);
+        let here = local_wal::history(&self.config.data_dir, timeline).map(|(history, _)| history);
+        here.or_else(|| match self.cached(name) {
+            Some(Ok(Some(content))) => TimelineHistory::parse(timeline, &String::from_utf8_lossy(&content)),
+            _ => {
+                self.start_fetch(name);
+                None
+            }
+        })
+    }
+
+    async fn segment_for_standby(self: &Arc<Self>, segment: Segment, view: &ArchiveView) -> Outcome {
+        let name = WalName::Segment(segment);
+        let (action, repeated) = {
+            let mut cache = self.lock_cache();
+            let action = cache.policy.on_request(segment, view.epoch, Instant::now());
+            (action, cache.count_repeats(segment))
+        };
+        // At startup the server requests all WAL since its last checkpoint, although it is already in `pg_wal`.
+        if repeated < MAX_LOCAL_RETRIES && local_wal::is_complete(&self.config.data_dir, name) {
+            return Err(Arc::new(FetchError::StreamFirst));
+        }
+        if let Some(Ok(Some(content))) = self.cached(name) {
+            self.on_served(segment, content.len() as u64);
+            return Ok(Some(content));
+        }
+        match action {
+            FetchAction::Stream => Err(Arc::new(FetchError::StreamFirst)),
+            FetchAction::Prefetch => {
+                self.start_fetch(name);
+                Err(Arc::new(FetchError::BeingFetched))
+            }
+            FetchAction::Serve => {
+                let Some(pending) = self.start_fetch(name) else {
+                    return Err(Arc::new(FetchError::BeingFetched));
+                };
+                let outcome = self.wait(pending, SERVE_TIMEOUT).await;
+                match &outcome {
+                    Ok(Some(content)) => self.on_served(segment, content.len() as u64),
+                    Ok(None) => self.lock_cache().policy.on_archive_end(),
+                    Err(_) => {}
+                }
+                outcome
+            }
+        }
+    }
+
+    /// Fetches a file for a rewind, which fails without it, and therefore waits.
+    pub(crate) async fn fetch_for_rewind(self: &Arc<Self>, name: WalName) -> Outcome {
+        let view = self.follower_view()?;
+        self.lock_cache().enter_epoch(view.epoch);
+        if let Some(Ok(Some(content))) = self.cached(name) {
+            return Ok(Some(content));
+        }
+        self.lock_cache().missed.remove(&name.to_string());
+        match self.start_fetch(name) {
+            Some(pending) => self.wait(pending, REWIND_FETCH_TIMEOUT).await,
+            None => Err(Arc::new(FetchError::Interrupted)),
+        }
+    }
+
+    /// Returns the result of a completed fetch, if it is cached.
+    fn cached(&self, name: WalName) -> Option<Outcome> {
+        self.lock_cache().files.get(&name.to_string())?.peek().cloned()
+    }
+
+    async fn wait(&self, pending: PendingFetch, timeout: Duration) -> Outcome {
+        let begun = Instant::now();
+        loop {
+            if let Ok(outcome) = tokio::time::timeout(FOLLOW_CHECK_INTERVAL, pending.clone()).await {
+                return outcome;
+            }
+            self.follower_view()?;
+            if begun.elapsed() >= timeout {
+                return Err(Arc::new(FetchError::Timeout(timeout)));
+            }
+        }
+    }
+
+    /// Records that `segment` was served, evicts older files, and prefetches the following segments.
+    fn on_served(self: &Arc<Self>, segment: Segment, bytes: u64) {
+        let number = segment.number(bytes);
+        let ahead = (MAX_PREFETCH_BYTES / bytes).clamp(1, MAX_PREFETCH_SEGMENTS);
+        let next: Vec<WalName> = (number + 1..=number + ahead)
+            .map(|number| WalName::Segment(Segment::numbered(segment.timeline, number, bytes)))
+            .collect();
+        {
+            let mut cache = self.lock_cache();
+            cache.policy.on_served(segment, Instant::now());
+            // Keep the served segment, because the server requests it again if recovery ends in it.
+            let wanted: Vec<String> = std::iter::once(WalName::Segment(segment))
+                .chain(next.iter().copied())
+                .map(|name| name.to_string())
+                .collect();
+            cache.files.retain(|name, _| wanted.contains(name));
+        }
+        for name in next {
+            self.start_fetch(name);
+        }
+    }
+
+    /// Starts fetching a file in the background, or joins the running fetch. Returns `None` if a recent search for it
+    /// failed.
+    fn start_fetch(self: &Arc<Self>, name: WalName) -> Option<PendingFetch> {
+        let key = name.to_string();
+        let mut cache = self.lock_cache();
+        if let Some(pending) = cache.files.get(&key) {
+            return Some(pending.clone());
+        }
+        if cache.missed.get(&key).is_some_and(|at| at.elapsed() < MISS_TTL) {
+            return None;
+        }
+        let fetcher = Arc::clone(self);
+        let epoch = cache.epoch;
+        let task = tokio::spawn(async move { fetcher.fetch(name).await });
+        let pending = async move {
+            match task.await {
+                Ok(outcome) => outcome.map_err(Arc::new),
+                Err(_) => Err(Arc::new(FetchError::Interrupted)),
+            }
+        };
+        let pending = pending.boxed().shared();
+        cache.files.insert(key.clone(), pending.clone());
+        drop(cache);
+        let (fetcher, watched) = (Arc::clone(self), pending.clone());
+        tokio::spawn(async move {
+            let outcome = watched.await;
+            fetcher.record_outcome(name, &outcome);
+            let found = matches!(outcome, Ok(Some(_)));
+            if found {
+                drop(outcome);
+                tokio::time::sleep(CACHE_TTL).await;
+            }
+            let mut cache = fetcher.lock_cache();
+            if cache.epoch == epoch {
+                cache.files.remove(&key);
+                if !found {
+                    cache.missed.retain(|_, at| at.elapsed() < MISS_TTL);
+                    cache.missed.insert(key, Instant::now());
+                }
+            }
+        });
+        Some(pending)
+    }
+
+    fn record_outcome(&self, name: WalName, outcome: &Outcome) {
+        let mut counters = self.lock_counters();
+        match outcome {
+            Ok(Some(_)) => {
+                counters.last = Some((name.to_string(), stamp().0));
+                counters.error.clear();
+            }
+            Ok(None) => {}
+            Err(error) => {
+                let text = format!("{name}: {error}");
+                if counters.error != text {
+                    if matches!(**error, FetchError::Repository(_) | FetchError::Timeout(_)) {
+                        tracing::warn!(file = %name, %error, "could not fetch WAL file");
+                    } else {
+                        tracing::info!(file = %name, %error, "WAL fetch postponed");
+                    }
+                    counters.error = text;
+                }
+            }
+        }
+    }
+
+    /// Fetches a file from a peer, or else from a repository. Returns `None` only if it is past a fork or no repository
+    /// has it.
+    async fn fetch(self: Arc<Self>, name: WalName) -> Result<Option<Arc<Vec<u8>>>, FetchError> {
+        let (system_id, _) = self.source.identity().ok_or(FetchError::NoIdentity)?;
+        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
+        let view = (self.view)();
+        if let WalName::Segment(segment) = name {
+            let bytes = self.source.segment_bytes().ok_or(FetchError::NoIdentity)?;
+            let end = Lsn(segment.start(bytes).0 + bytes);
+            let histories = self.later_histories(segment, &view, &incarnation).await;
+            match classify_segment(segment.timeline, end, &view, |of| histories.get(&of).cloned()) {
+                TimelineStatus::InHistory => {}
+                TimelineStatus::Diverged => return Ok(None),
+                TimelineStatus::Pending => return Err(FetchError::TimelinePending),
+            }
+        }
+        if let Some(content) = self.peers.fetch(&view, name, system_id).await {
+            self.lock_counters().from_peers += 1;
+            return Ok(Some(Arc::new(content)));
+        }
+        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
+        let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.plain).collect();
+        let (found, last_error) = self
+            .fetch_from_repositories(&repositories, &incarnation, name, system_id, last_error)
+            .await;
+        match (found, last_error) {
+            (Some(content), _) => {
+                self.lock_counters().from_repositories += 1;
+                Ok(Some(Arc::new(content)))
+            }
+            (None, Some(error)) => Err(error.into()),
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Fetches a file from the first repository that has it intact. If one is slow, the next is tried concurrently.
+    async fn fetch_from_repositories(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        name: WalName,
+        system_id: SystemId,
+        mut last_error: Option<Error>,
+    ) -> (Option<Vec<u8>>, Option<Error>) {
+        let mut next = repositories.iter();
+        let mut requests = FuturesUnordered::new();
+        let mut needing_repair: Vec<Repository> = Vec::new();
+        loop {
+            if requests.is_empty() {
+                match next.next() {
+                    Some(repository) => requests.push(get_checked(repository, incarnation, name, system_id)),
+                    None => return (None, last_error),
+                }
+            }
+            let answer = tokio::select! {
+                answer = requests.next() => answer,
+                () = tokio::time::sleep(HEDGE_DELAY), if next.len() > 0 => None,
+            };
+            match answer {
+                Some((repository, Ok(content))) => {
+                    self.spawn_repairs(&needing_repair, repository, incarnation, name);
+                    return (Some(content), None);
+                }
+                Some((repository, Err(error))) if error.is_missing() => needing_repair.push(repository.clone()),
+                Some((repository, Err(error))) => {
+                    tracing::warn!(file = %name, %error, "could not read WAL file; trying the next repository");
+                    if matches!(error, Error::Damaged { .. }) {
+                        needing_repair.push(repository.clone());
+                    }
+                    last_error = Some(error);
+                }
+                None => requests.extend(
+                    next.next()
+                        .map(|repository| get_checked(repository, incarnation, name, system_id)),
+                ),
+            }
+        }
+    }
+
+    /// Repairs the segment in the background in the repositories where it is missing or damaged.
+    fn spawn_repairs(&self, needing_repair: &[Repository], source: &Repository, incarnation: &IncarnationKey, name: WalName) {
+        let WalName::Segment(segment) = name else { return };
+        for repository in needing_repair {
+            let (repository, source, incarnation) = (repository.clone(), source.clone(), incarnation.clone());
+            tokio::spawn(async move {
+                match repair_segment(&repository, &incarnation, std::slice::from_ref(&source), segment).await {
+                    Ok(true) => tracing::warn!(
+                        %segment,
+                        repository = repository.name(),
+                        from = source.name(),
+                        "repaired a damaged or missing WAL segment; see quarantine/verify"
+                    ),
+                    Ok(false) => {}
+                    Err(error) => tracing::warn!(%segment, %error, "could not repair WAL segment"),
+                }
+            });
+        }
+    }
+
+    /// Collects the histories of the timelines reserved after that of `segment`, from this node, its peers or a
+    /// repository.
+    async fn later_histories(
+        &self,
+        segment: Segment,
+        view: &ArchiveView,
+        incarnation: &IncarnationKey,
+    ) -> BTreeMap<agent_core::pg::TimelineId, TimelineHistory> {
+        let mut known = BTreeMap::new();
+        let Some((system_id, _)) = self.source.identity() else {
+            return known;
+        };
+        let later = view
+            .grants
+            .iter()
+            .filter(|(granted, _)| *granted > segment.timeline);
+        for (granted, _) in later {
+            let name = WalName::History(*granted);
+            let mut content = local_wal::history(&self.config.data_dir, *granted).map(|(_, content)| content);
+            if content.is_none() {
+                content = self.peers.fetch(view, name, system_id).await;
+            }
+            if content.is_none() {
+                for opened in self.repository_set.usable(incarnation).await.0 {
+                    if let Ok(fetched) = opened.plain.get_wal(incarnation, name).await {
+                        content = Some(fetched.content);
+                        break;
+                    }
+                }
+            }
+            let history = content
+                .and_then(|content| TimelineHistory::parse(*granted, &String::from_utf8_lossy(&content)));
+            known.extend(history.map(|history| (*granted, history)));
+        }
+        known
+    }
+}
+
+/// Reads a file from one repository, and checks that its content matches its name.
+async fn get_checked<'a>(
+    repository: &'a Repository,
+    incarnation: &IncarnationKey,
+    name: WalName,
+    system_id: SystemId,
+) -> (&'a Repository, Result<Vec<u8>, Error>) {
+    let got = async {
+        let fetched = repository.get_wal(incarnation, name).await?;
+        WalFileContent::check(name, system_id, fetched.content.clone())?;
+        Ok(fetched.content)
+    };
+    (repository, got.await)
+}
+
+impl FetchCache {
+    /// Clears the cache in a new epoch, because earlier files may be past that epoch's fork.
+    fn enter_epoch(&mut self, epoch: u64) {
+        if self.epoch != epoch {
+            *self = FetchCache {
+                epoch,
+                ..FetchCache::default()
+            };
+        }
+    }
+
+    fn count_repeats(&mut self, segment: Segment) -> u32 {
+        let times = match self.repeated {
+            Some((last, times)) if last == segment => times.saturating_add(1),
+            _ => 0,
+        };
+        self.repeated = Some((segment, times));
+        times
+    }
+}

@@ -1,0 +1,551 @@
+//! Archives WAL files into every repository. While the server waits for one file, the following ones are already being
+//! archived.
+
+use crate::ArchiveConfig;
+use crate::wal::counters::{PushError, ArchiveCounters};
+use crate::wal::discarded_wal::DiscardList;
+use crate::wal::timeline_check::{TimelineStatus, classify_segment};
+use crate::wal::ready_queue::{Backlog, ready_files};
+use crate::repositories::RepositorySet;
+use crate::cluster_view::ArchiveView;
+use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
+use agent_ports::BackupSource;
+use agent_ports::wall_time::{now, stamp};
+use futures::future::{BoxFuture, FutureExt, Shared, join_all};
+use repository::{
+    WalDamage, Error, WalFault, IncarnationKey, Repository, WalSource, PutOutcome, WalFileContent, WalName, show_time,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+use tokio::sync::watch;
+
+/// The number of files that are archived ahead of the requested one.
+const MAX_PUSH_AHEAD: usize = 3;
+/// How long a standby lets the primary archive a segment first.
+const PRIMARY_HEAD_START: Duration = Duration::from_secs(3);
+const HEAD_START_POLL: Duration = Duration::from_millis(250);
+/// The timeout of a push while the backlog exceeds its limit, after which the segment may be discarded.
+const OVER_LIMIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of a push while the server is shutting down and waiting for it.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Archives the files that the server requests.
+pub(crate) struct Pusher {
+    pub config: ArchiveConfig,
+    pub source: Arc<dyn BackupSource>,
+    pub repository_set: Arc<RepositorySet>,
+    pub view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    ahead: Mutex<BTreeMap<String, EarlyPush>>,
+    counters: Mutex<ArchiveCounters>,
+    /// Whether the primary has archived recently, which makes it worthwhile to let it go first.
+    wait_for_primary: AtomicBool,
+    discard_list: DiscardList,
+    backlog: Mutex<Backlog>,
+    /// Segment buffers for reuse, because allocating one is a tenth of the work. They are freed when the backlog is
+    /// empty.
+    spare: Mutex<Vec<Vec<u8>>>,
+    /// The waiting files that are archived in all repositories except the failing ones.
+    partly_archived: Mutex<BTreeSet<String>>,
+    is_draining: AtomicBool,
+    /// The number of files archived.
+    archived: watch::Sender<u64>,
+}
+
+type Outcome = Result<PutOutcome, Arc<PushError>>;
+type PendingPush = Shared<BoxFuture<'static, Outcome>>;
+
+/// A push that was started before the server requested it.
+struct EarlyPush {
+    /// The file's size, inode and modification time when the push started.
+    fingerprint: Option<(u64, u64, i64)>,
+    pending: PendingPush,
+}
+
+impl Pusher {
+    pub(crate) fn new(
+        config: ArchiveConfig,
+        source: Arc<dyn BackupSource>,
+        repository_set: Arc<RepositorySet>,
+        view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    ) -> Pusher {
+        Pusher {
+            discard_list: DiscardList::open(&config.state_dir),
+            config,
+            source,
+            repository_set,
+            view,
+            ahead: Mutex::default(),
+            backlog: Mutex::default(),
+            counters: Mutex::default(),
+            wait_for_primary: AtomicBool::new(true),
+            spare: Mutex::default(),
+            partly_archived: Mutex::default(),
+            is_draining: AtomicBool::new(false),
+            archived: watch::channel(0).0,
+        }
+    }
+
+    pub(crate) fn discard_list(&self) -> &DiscardList {
+        &self.discard_list
+    }
+
+    /// Returns a channel that changes whenever this node has archived a file.
+    pub(crate) fn archived(&self) -> watch::Receiver<u64> {
+        self.archived.subscribe()
+    }
+
+    pub(crate) fn take_events(&self) -> Vec<(&'static str, String)> {
+        std::mem::take(&mut self.lock_counters().events)
+    }
+
+    /// Queues a cluster event.
+    pub(crate) fn record(&self, kind: &'static str, text: String) {
+        self.lock_counters().events.push((kind, text));
+    }
+
+    /// Logs damage, records it as an event, and counts it for the alert.
+    pub(crate) fn report_damage(&self, kind: &'static str, text: String) {
+        tracing::error!("{text}");
+        self.lock_counters().damaged += 1;
+        self.record(kind, text);
+    }
+
+    pub(crate) fn counters(&self) -> ArchiveCounters {
+        self.lock_counters().clone()
+    }
+
+    fn lock_counters(&self) -> MutexGuard<'_, ArchiveCounters> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_ahead(&self) -> MutexGuard<'_, BTreeMap<String, EarlyPush>> {
+        self.ahead.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_spare(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Archives the file at `path`, as the server names it. Returns once it is durable in every repository.
+    pub(crate) async fn push(self: &Arc<Self>, path: &str) -> Result<(), Arc<PushError>> {
+        let name = Path::new(path).file_name().and_then(|name| name.to_str());
+        let name = name.and_then(WalName::parse);
+        let Some(name) = name else {
+            let error = PushError::InvalidName(path.to_owned());
+            self.note_failure(path, &error);
+            return Err(Arc::new(error));
+        };
+        let pending = self.take_or_begin(name);
+        // Only now is the file known to be final: the server has asked for it.
+        let pending = async move {
+            let outcome = pending.await;
+            match outcome.as_ref().map_err(Arc::as_ref) {
+                Err(PushError::Rejected(rejection)) => {
+                    self.resolve_rejected(name, rejection).await.map_err(Arc::new)
+                }
+                _ => outcome,
+            }
+        };
+        let (next, segments) = {
+            let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+            backlog.after(&self.config.data_dir, name, MAX_PUSH_AHEAD)
+        };
+        self.push_ahead(&next);
+        let is_stopping = self.source.identity().is_some_and(|(_, stopping)| stopping);
+        let is_over_limit = self.exceeds_queue_limit(segments);
+        let outcome = if is_stopping {
+            let bounded = tokio::time::timeout(SHUTDOWN_TIMEOUT, pending).await;
+            bounded.unwrap_or_else(|_| {
+                Err(Arc::new(PushError::ShuttingDown {
+                    name: name.to_string(),
+                }))
+            })
+        } else if is_over_limit {
+            let bounded = tokio::time::timeout(OVER_LIMIT_TIMEOUT, pending).await;
+            bounded.unwrap_or_else(|_| Err(Arc::new(PushError::Timeout(OVER_LIMIT_TIMEOUT))))
+        } else {
+            pending.await
+        };
+        if self.lock_ahead().is_empty() {
+            self.lock_spare().clear();
+        }
+        let now_ms = stamp().0;
+        match outcome {
+            Ok(stored) => {
+                self.lock_counters().record_archived(name, stored, now_ms);
+                self.archived.send_modify(|count| *count += 1);
+                Ok(())
+            }
+            Err(error) => {
+                if is_over_limit && self.try_discard(name, &error).await {
+                    self.lock_counters().record_discarded(&error, now_ms);
+                    return Ok(());
+                }
+                if let Some(failing) = error.failing_repository() {
+                    self.drain_to_other_repositories(failing);
+                }
+                self.note_failure(&name.to_string(), &error);
+                // These are expected while the agent starts or stops, or the primary changes.
+                let expected = matches!(
+                    *error,
+                    PushError::TimelinePending { .. } | PushError::Interrupted | PushError::NoClusterId
+                ) || (self.view)().cluster_id.is_empty();
+                if expected {
+                    tracing::info!(file = %name, %error, "WAL archiving postponed");
+                } else {
+                    tracing::warn!(file = %name, %error, "could not archive WAL file; PostgreSQL keeps it and will retry");
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Counts a failure. If the file itself is the cause, retries do not help, so that is reported once for each file.
+    fn note_failure(&self, file: &str, error: &PushError) {
+        let mut counters = self.lock_counters();
+        counters.record_failure(error, stamp().0);
+        let is_new =
+            error.is_about_file() && counters.blocked_by.replace(file.to_owned()).as_deref() != Some(file);
+        drop(counters);
+        if is_new {
+            let node = &self.config.node;
+            self.report_damage(
+                "wal-rejected",
+                format!("{node}: WAL archiving is blocked: {error}"),
+            );
+        }
+    }
+
+    /// Returns whether the waiting segments exceed `wal_queue_max_bytes`.
+    fn exceeds_queue_limit(&self, segments: usize) -> bool {
+        let limit = (self.view)().queue_max_bytes;
+        let bytes = self.source.segment_bytes().unwrap_or(0);
+        limit > 0 && (segments as u64).saturating_mul(bytes) > limit
+    }
+
+    /// Discards a segment that could not be archived, and returns whether it did. Only store failures qualify; a
+    /// problem with the file itself needs an operator.
+    async fn try_discard(self: &Arc<Self>, name: WalName, error: &PushError) -> bool {
+        let is_store_failure = matches!(error, PushError::Timeout(_)) || error.failing_repository().is_some();
+        if !is_store_failure || !matches!(name, WalName::Segment(_)) {
+            return false;
+        }
+        let pusher = Arc::clone(self);
+        let recorded = tokio::task::spawn_blocking(move || pusher.discard_list.add(&name.to_string())).await;
+        match recorded {
+            Ok(Ok(())) => {
+                tracing::error!(
+                    file = %name,
+                    %error,
+                    "discarded WAL segment because wal_queue_max_bytes is exceeded; the WAL archive now has \
+                     a gap, and a full backup will be requested"
+                );
+                true
+            }
+            Ok(Err(error)) => {
+                tracing::error!(file = %name, %error, "could not record WAL segment as discarded; keeping it");
+                false
+            }
+            Err(_) => false,
+        }
+    }
+
+    /// Archives the waiting files into the other repositories while `failing` rejects writes. The server is not
+    /// informed, and retries each file until all repositories have it.
+    fn drain_to_other_repositories(self: &Arc<Self>, failing: &str) {
+        if self.repository_set.count() < 2 || self.is_draining.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (pusher, failing) = (Arc::clone(self), failing.to_owned());
+        tokio::spawn(async move {
+            let mut excluded = BTreeSet::from([failing]);
+            let waiting = ready_files(&pusher.config.data_dir);
+            let names: BTreeSet<String> = waiting.iter().map(|it| it.name.to_string()).collect();
+            pusher.lock_partly_archived().retain(|name| names.contains(name));
+            for ready in waiting {
+                let name = ready.name.to_string();
+                if pusher.lock_partly_archived().contains(&name) {
+                    continue;
+                }
+                match pusher.push_one(ready.name, &excluded).await {
+                    Ok(_) => {
+                        pusher.lock_partly_archived().insert(name);
+                    }
+                    Err(error) => {
+                        let another = error.failing_repository().map(str::to_owned);
+                        excluded.extend(another);
+                        if excluded.len() >= pusher.repository_set.count() {
+                            break;
+                        }
+                    }
+                }
+            }
+            pusher.is_draining.store(false, Ordering::Relaxed);
+        });
+    }
+
+    fn lock_partly_archived(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.partly_archived.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take_or_begin(self: &Arc<Self>, name: WalName) -> PendingPush {
+        let fingerprint = self.file_fingerprint(name);
+        let known = self.lock_ahead().remove(&name.to_string());
+        match known {
+            // An earlier failure is not reused; the push is retried.
+            Some(ahead) if ahead.fingerprint == fingerprint && !matches!(ahead.pending.peek(), Some(Err(_))) => {
+                ahead.pending
+            }
+            _ => self.begin(name),
+        }
+    }
+
+    fn begin(self: &Arc<Self>, name: WalName) -> PendingPush {
+        let pusher = Arc::clone(self);
+        let task = tokio::spawn(async move { pusher.push_one(name, &BTreeSet::new()).await });
+        let outcome = async move {
+            match task.await {
+                Ok(outcome) => outcome.map_err(Arc::new),
+                Err(_) => Err(Arc::new(PushError::Interrupted)),
+            }
+        };
+        outcome.boxed().shared()
+    }
+
+    /// Starts archiving the files that the server will request next.
+    fn push_ahead(self: &Arc<Self>, next: &[WalName]) {
+        let mut ahead = self.lock_ahead();
+        ahead.retain(|known, _| next.iter().any(|next| next.to_string() == *known));
+        for &name in next {
+            ahead.entry(name.to_string()).or_insert_with(|| EarlyPush {
+                fingerprint: self.file_fingerprint(name),
+                pending: self.begin(name),
+            });
+        }
+    }
+
+    fn file_fingerprint(&self, name: WalName) -> Option<(u64, u64, i64)> {
+        let found = std::fs::metadata(self.path(name)).ok()?;
+        Some((
+            found.len(),
+            found.ino(),
+            found.mtime_nsec() ^ (found.mtime() << 30),
+        ))
+    }
+
+    pub(crate) fn path(&self, name: WalName) -> std::path::PathBuf {
+        self.config.data_dir.join("pg_wal").join(name.to_string())
+    }
+
+    /// Archives a file into every repository except those in `excluded`.
+    async fn push_one(
+        self: &Arc<Self>,
+        name: WalName,
+        excluded: &BTreeSet<String>,
+    ) -> Result<PutOutcome, PushError> {
+        let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
+        let path = self.path(name);
+        let mut content = self.lock_spare().pop().unwrap_or_default();
+        let reading = tokio::task::spawn_blocking(move || {
+            content.clear();
+            os_account::open(path)
+                .and_then(|mut file| file.read_to_end(&mut content))
+                .map_err(|error| PushError::Read {
+                    name: name.to_string(),
+                    error,
+                })?;
+            let file = WalFileContent::check(name, system_id, content)
+                .map_err(|error| PushError::Rejected(error.to_string()))?;
+            Ok::<_, PushError>((file.damage(), file))
+        });
+        let (damage, file) = reading.await.map_err(|_| PushError::Interrupted)??;
+        let stored = self.put(name, &file, damage, system_id, excluded).await;
+        if let Some(buffer) = file.into_buffer() {
+            let mut spare = self.lock_spare();
+            if spare.len() <= MAX_PUSH_AHEAD {
+                spare.push(buffer);
+            }
+        }
+        stored
+    }
+
+    async fn put(
+        self: &Arc<Self>,
+        name: WalName,
+        file: &WalFileContent,
+        damage: Option<WalDamage>,
+        system_id: SystemId,
+        excluded: &BTreeSet<String>,
+    ) -> Result<PutOutcome, PushError> {
+        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
+        if file.is_placeholder() {
+            // The agent wrote this placeholder for a skipped timeline number. Only running servers need it.
+            return Ok(PutOutcome::AlreadyStored);
+        }
+        // A repository error here would allow the segment to be discarded.
+        if (self.view)().cluster_id.is_empty() {
+            return Err(PushError::NoClusterId);
+        }
+        // Write to the usable repositories even if others are failing. The server retries until all have the file.
+        let (usable, mut last_error) = self.repository_set.usable_without(&incarnation, excluded).await;
+        let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
+        let view = (self.view)();
+        let mut source = WalSource {
+            incarnation,
+            node: self.config.node.clone(),
+            epoch: view.epoch,
+            now: wall_clock(),
+            diverged: false,
+        };
+        if let WalName::Segment(segment) = name {
+            let end = Lsn(segment.start(file.segment_bytes).0 + file.segment_bytes);
+            source.diverged = self
+                .is_diverged(segment.timeline, end, &view, &source.incarnation, &repositories)
+                .await?
+                .ok_or_else(|| PushError::TimelinePending {
+                    name: name.to_string(),
+                })?;
+            if last_error.is_none()
+                && !view.is_holder
+                && !source.diverged
+                && self.archived_by_another(&repositories, file, &source).await
+            {
+                return Ok(PutOutcome::AlreadyStored);
+            }
+        }
+        let puts = repositories
+            .iter()
+            .map(|repository| repository.put_wal(file, &source));
+        let mut outcome = PutOutcome::AlreadyStored;
+        for (stored, repository) in join_all(puts).await.into_iter().zip(&repositories) {
+            match stored {
+                Ok(stored @ PutOutcome::Written(_)) => outcome = stored,
+                Ok(PutOutcome::AlreadyStored) => {}
+                Ok(PutOutcome::Repaired(bytes)) => {
+                    outcome = PutOutcome::Written(bytes);
+                    let (repository, node) = (repository.name(), &self.config.node);
+                    let text = format!(
+                        "{node}: repaired damaged WAL file \"{name}\" in repository \"{repository}\"; the \
+                         damaged copy is in quarantine/{node}"
+                    );
+                    self.report_damage("wal-mended", text);
+                }
+                Ok(PutOutcome::Superseded(damage)) => {
+                    let (repository, node) = (repository.name(), &self.config.node);
+                    let text = format!(
+                        "{node}: {damage}; repository \"{repository}\" has an intact copy of \"{name}\""
+                    );
+                    self.report_damage("wal-damaged", text);
+                }
+                Err(error @ Error::Conflict { .. }) => {
+                    tracing::error!(%error, "WAL file differs from the archived copy");
+                    last_error = Some(error);
+                }
+                Err(error) => last_error = last_error.or(Some(error)),
+            }
+        }
+        // A standby also archives the incomplete last segment of a timeline.
+        let is_damage =
+            |damage: &WalDamage| !source.diverged && (view.is_holder || damage.fault == WalFault::Checksum);
+        if let (PutOutcome::Written(_), Some(damage)) = (outcome, damage.filter(is_damage)) {
+            let node = &self.config.node;
+            let text = format!(
+                "{node}: {damage}; archived \"{name}\" anyway, and a node with an intact copy will replace it. \
+                 Check this node's disk, and take a new backup."
+            );
+            self.report_damage("wal-damaged", text);
+        }
+        match last_error {
+            Some(error) => Err(error.into()),
+            None => Ok(outcome),
+        }
+    }
+
+    /// Returns whether the segment is past a fork, or `None` if that is not known yet.
+    pub(crate) async fn is_diverged(
+        &self,
+        timeline: TimelineId,
+        end: Lsn,
+        view: &ArchiveView,
+        incarnation: &IncarnationKey,
+        repositories: &[Repository],
+    ) -> Result<Option<bool>, Error> {
+        let later = view
+            .grants
+            .iter()
+            .map(|(granted, _)| *granted)
+            .filter(|granted| *granted > timeline);
+        let mut histories = BTreeMap::new();
+        for granted in later {
+            let mut history = self.source.history_of(granted);
+            for repository in repositories
+                .iter()
+                .take_while(|_| history.is_none())
+                .collect::<Vec<_>>()
+            {
+                history = history.or(history_in(repository, incarnation, granted).await?);
+            }
+            histories.extend(history.map(|history| (granted, history)));
+        }
+        Ok(
+            match classify_segment(timeline, end, view, |of| histories.get(&of).cloned()) {
+                TimelineStatus::InHistory => Some(false),
+                TimelineStatus::Diverged => Some(true),
+                TimelineStatus::Pending => None,
+            },
+        )
+    }
+
+    /// Waits briefly for the primary to archive the same segment. After one unsuccessful wait, later segments do not
+    /// wait until one is found archived again.
+    async fn archived_by_another(
+        &self,
+        repositories: &[Repository],
+        file: &WalFileContent,
+        source: &WalSource,
+    ) -> bool {
+        let begun = Instant::now();
+        loop {
+            let checks = join_all(
+                repositories
+                    .iter()
+                    .map(|repository| repository.has_wal(file, source)),
+            )
+            .await;
+            if checks.iter().all(|found| matches!(found, Ok(true))) {
+                self.wait_for_primary.store(true, Ordering::Relaxed);
+                return true;
+            }
+            if begun.elapsed() >= PRIMARY_HEAD_START || !self.wait_for_primary.load(Ordering::Relaxed) {
+                self.wait_for_primary.store(false, Ordering::Relaxed);
+                return false;
+            }
+            tokio::time::sleep(HEAD_START_POLL).await;
+        }
+    }
+}
+
+async fn history_in(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    timeline: TimelineId,
+) -> Result<Option<TimelineHistory>, Error> {
+    match repository.get_wal(incarnation, WalName::History(timeline)).await {
+        Ok(fetched) => {
+            let text = String::from_utf8_lossy(&fetched.content);
+            Ok(TimelineHistory::parse(timeline, &text))
+        }
+        Err(error) if error.is_missing() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+pub(crate) fn wall_clock() -> String {
+    let since = now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    show_time(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
+}

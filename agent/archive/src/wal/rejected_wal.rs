@@ -1,0 +1,121 @@
+//! Handles a file that the server wants archived, but whose content does not match its name.
+//!
+//! PostgreSQL archives in order, so such a file blocks all later ones. It is acknowledged only if no recovery needs it.
+
+use crate::wal::counters::PushError;
+use crate::wal::push::{Pusher, wall_clock};
+use agent_core::pg::{Lsn, SystemId, TimelineHistory};
+use repository::{Error, IncarnationKey, Repository, WalSource, PutOutcome, WalFileContent, WalName, has_pages_of};
+use std::io::Read;
+use std::path::Path;
+
+impl Pusher {
+    /// Succeeds if the server may recycle the file. Otherwise returns `rejection` or the error of a repository.
+    pub(crate) async fn resolve_rejected(&self, name: WalName, rejection: &str) -> Result<PutOutcome, PushError> {
+        let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
+        let segment_bytes = self.source.segment_bytes().ok_or(PushError::NoIdentity)?;
+        let view = (self.view)();
+        if view.cluster_id.is_empty() {
+            return Err(PushError::NoClusterId);
+        }
+        let path = self.path(name);
+        let reading = tokio::task::spawn_blocking(move || {
+            let mut content = Vec::new();
+            os_account::open(&path)?.read_to_end(&mut content)?;
+            Ok::<_, std::io::Error>((content, path.parent().and_then(newest_history)))
+        });
+        let (content, local_history) =
+            reading
+                .await
+                .map_err(|_| PushError::Interrupted)?
+                .map_err(|error| PushError::Read {
+                    name: name.to_string(),
+                    error,
+                })?;
+        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
+        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
+        let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
+
+        let is_needed = match name {
+            WalName::Segment(segment) => {
+                let end = Lsn(segment.start(segment_bytes).0.saturating_add(segment_bytes));
+                let diverged = self
+                    .is_diverged(segment.timeline, end, &view, &incarnation, &repositories)
+                    .await?;
+                // The replicated state lacks old timelines, and those of a standby cluster's source.
+                let fork = local_history.and_then(|history| history.end_of(segment.timeline));
+                let is_past_fork = diverged == Some(true) || fork.is_some_and(|fork| end > fork);
+                if is_past_fork && !has_pages_of(segment, segment_bytes, &content) {
+                    // A standby that fetches the fork's segment under the new timeline's name leaves this file behind.
+                    tracing::info!(file = %name, "skipping a recycled WAL segment past the end of its timeline");
+                    return Ok(PutOutcome::AlreadyStored);
+                }
+                !is_past_fork
+            }
+            WalName::History(_) => true,
+            WalName::Partial(_) | WalName::Label(..) => false,
+        };
+        if let Some(error) = last_error {
+            return Err(error.into());
+        }
+        for repository in &repositories {
+            if is_needed && !has_intact_copy(repository, &incarnation, system_id, name).await? {
+                return Err(PushError::Rejected(rejection.to_owned()));
+            }
+        }
+        let source = WalSource {
+            incarnation,
+            node: self.config.node.clone(),
+            epoch: view.epoch,
+            now: wall_clock(),
+            diverged: false,
+        };
+        let mut key = None;
+        for repository in &repositories {
+            key = Some(repository.quarantine_wal(name, content.clone(), &source).await?);
+        }
+        let Some(key) = key else {
+            return Err(PushError::Rejected(rejection.to_owned()));
+        };
+        let why = match is_needed {
+            true => "every repository has an intact copy",
+            false => "no recovery needs the file",
+        };
+        let node = &source.node;
+        let text = format!(
+            "{node}: {rejection}; archiving continues because {why}. This node's file is saved as \"{key}\". \
+             Check this node's disk."
+        );
+        self.report_damage("wal-damaged", text);
+        Ok(PutOutcome::AlreadyStored)
+    }
+}
+
+async fn has_intact_copy(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    system_id: SystemId,
+    name: WalName,
+) -> Result<bool, Error> {
+    match repository.get_wal(incarnation, name).await {
+        Ok(fetched) => {
+            let checked = WalFileContent::check(name, system_id, fetched.content);
+            Ok(checked.is_ok_and(|file| file.damage().is_none()))
+        }
+        Err(Error::Missing { .. } | Error::Damaged { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the history of the highest timeline in `pg_wal`, ignoring placeholders for unused timeline IDs.
+fn newest_history(pg_wal: &Path) -> Option<TimelineHistory> {
+    let histories = std::fs::read_dir(pg_wal).ok()?.flatten().filter_map(|entry| {
+        let WalName::History(timeline) = WalName::parse(entry.file_name().to_str()?)? else {
+            return None;
+        };
+        TimelineHistory::parse(timeline, &os_account::read_to_string(entry.path()).ok()?)
+    });
+    histories
+        .filter(|history| !history.switches.is_empty())
+        .max_by_key(|history| history.timeline)
+}

@@ -1,0 +1,134 @@
+//! Serves `pgctl-wal` on a Unix socket. Each connection carries a one-line request and a one-line reply, followed by
+//! the content if a file is returned.
+
+use crate::wal::fetch::{FetchError, Fetcher};
+use crate::wal::push::Pusher;
+use crate::restore::recovery_wal::RecoveryWalSource;
+use repository::WalName;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+
+const MAX_REQUEST_BYTES: u64 = 4096;
+/// How long a client may take to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for a reply, which is shorter than the timeout of `pgctl-wal`.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(70);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the socket's directory may be missing after startup before a warning is logged.
+const DIRECTORY_GRACE: Duration = Duration::from_secs(60);
+
+/// Serves requests forever. Binding is retried, because the socket's directory may be created later.
+pub(crate) async fn serve(
+    path: PathBuf,
+    owner: (u32, u32),
+    pusher: Arc<Pusher>,
+    fetcher: Arc<Fetcher>,
+    recovering: Arc<RecoveryWalSource>,
+) {
+    let mut warned = false;
+    let started = tokio::time::Instant::now();
+    let listener = loop {
+        match listen(&path, owner) {
+            Ok(listener) => break listener,
+            Err(error) => {
+                let expected =
+                    error.kind() == std::io::ErrorKind::NotFound && started.elapsed() < DIRECTORY_GRACE;
+                if !warned && !expected {
+                    warned = true;
+                    tracing::warn!(socket = %path.display(), %error, "could not listen on the WAL archiving socket; retrying");
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    };
+    let allowed = [0, owner.0, nix::unistd::Uid::effective().as_raw()];
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let whose = stream.peer_cred().map(|peer| peer.uid());
+                if !whose.as_ref().is_ok_and(|uid| allowed.contains(uid)) {
+                    tracing::warn!(
+                        whose = whose.ok(),
+                        "rejected WAL request from an unauthorized user"
+                    );
+                    continue;
+                }
+                let (pusher, fetcher) = (Arc::clone(&pusher), Arc::clone(&fetcher));
+                let recovering = Arc::clone(&recovering);
+                tokio::spawn(async move {
+                    let handling = handle_connection(stream, &pusher, &fetcher, &recovering);
+                    let result = tokio::time::timeout(REPLY_TIMEOUT, handling).await;
+                    if let Ok(Err(error)) = result {
+                        tracing::debug!(%error, "lost connection to pgctl-wal");
+                    }
+                });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "could not accept connection from pgctl-wal");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+fn listen(path: &Path, owner: (u32, u32)) -> std::io::Result<UnixListener> {
+    // Remove the socket of a previous agent. If that agent were still running, this one could not have bound its ports.
+    match os_account::managed::remove_file(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = UnixListener::bind(path)?;
+    os_account::managed::transfer_socket(path, owner)?;
+    Ok(listener)
+}
+
+async fn handle_connection(
+    stream: UnixStream,
+    pusher: &Arc<Pusher>,
+    fetcher: &Arc<Fetcher>,
+    recovering: &RecoveryWalSource,
+) -> std::io::Result<()> {
+    let (reader, mut writer) = stream.into_split();
+    let mut line = String::new();
+    let mut limited = BufReader::new(reader.take(MAX_REQUEST_BYTES));
+    let read = tokio::time::timeout(REQUEST_TIMEOUT, limited.read_line(&mut line)).await;
+    read.map_err(|_| std::io::Error::other("timed out waiting for a request"))??;
+    let request = line.trim_end_matches('\n');
+    let reply = match request.split_once(' ') {
+        Some(("push", _)) if recovering.is_active() => {
+            "WAL archiving is suspended until the in-place restore on this node is committed".to_owned()
+        }
+        Some(("push", path)) => match pusher.push(path).await {
+            Ok(()) => "ok".to_owned(),
+            Err(error) => error.to_string(),
+        },
+        Some((verb @ ("get" | "follow"), name)) => {
+            let reply = |error: Arc<FetchError>| error.to_string();
+            let outcome = match WalName::parse(name) {
+                None => Ok(None),
+                Some(name) => match recovering.fetch(name).await {
+                    Some(from_plan) => from_plan,
+                    None if verb == "get" => fetcher.fetch_for_rewind(name).await.map_err(reply),
+                    None => fetcher.fetch_for_standby(name).await.map_err(reply),
+                },
+            };
+            match outcome {
+                Ok(None) => "absent".to_owned(),
+                Err(error) => error,
+                Ok(Some(content)) => {
+                    let head = format!("content {}\n", content.len());
+                    writer.write_all(head.as_bytes()).await?;
+                    writer.write_all(&content).await?;
+                    return writer.shutdown().await;
+                }
+            }
+        }
+        _ => "unrecognized request: pgctl-wal and pgctl-agent have different versions".to_owned(),
+    };
+    let one_line = reply.replace(['\n', '\r'], " ");
+    writer.write_all(format!("{one_line}\n").as_bytes()).await?;
+    writer.shutdown().await
+}

@@ -1,0 +1,187 @@
+//! Determines whether a segment is in the cluster's timeline history, or past the point where the cluster left its
+//! timeline.
+//!
+//! An old primary may have written WAL that no other node received. It must not be archived under the regular names,
+//! because a node that has not seen the new timeline's history yet could replay it.
+
+use crate::cluster_view::ArchiveView;
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
+
+/// The relation of a segment to the cluster's timeline history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TimelineStatus {
+    InHistory,
+    /// The segment is past the fork, and is archived separately.
+    Diverged,
+    /// A later timeline was reserved, but its fork position is not known yet. Retry later.
+    Pending,
+}
+
+/// Classifies the segment of `timeline` that ends at `end`. `history` looks up the history of a later timeline.
+pub(crate) fn classify_segment(
+    timeline: TimelineId,
+    end: Lsn,
+    view: &ArchiveView,
+    history: impl Fn(TimelineId) -> Option<TimelineHistory>,
+) -> TimelineStatus {
+    let later = view
+        .grants
+        .iter()
+        .rev()
+        .filter(|(granted, _)| *granted > timeline);
+    let mut unknown_from = None;
+    for (granted, granted_lsn) in later {
+        // A skipped timeline number has an empty history file. One that was never used has none.
+        let known = history(*granted).filter(|history| !history.switches.is_empty());
+        let Some(history) = known else {
+            unknown_from = Some(unknown_from.map_or(*granted_lsn, |earlier: Lsn| earlier.min(*granted_lsn)));
+            continue;
+        };
+        return match history.end_of(timeline) {
+            // The segment that contains the fork counts as diverged. The new timeline begins with a copy of its valid
+            // part.
+            Some(fork) if end <= fork => TimelineStatus::InHistory,
+            _ => TimelineStatus::Diverged,
+        };
+    }
+    match unknown_from {
+        Some(granted_lsn) if end > granted_lsn => TimelineStatus::Pending,
+        _ => TimelineStatus::InHistory,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::pg::TimelineSwitch;
+
+    fn history(timeline: u32, switches: &[(u32, u64)]) -> TimelineHistory {
+        TimelineHistory {
+            timeline: TimelineId(timeline),
+            switches: switches
+                .iter()
+                .map(|(timeline, end)| TimelineSwitch {
+                    timeline: TimelineId(*timeline),
+                    end: Lsn(*end),
+                })
+                .collect(),
+        }
+    }
+
+    #[test]
+    fn wal_is_in_history_only_up_to_the_fork() {
+        let view = |grants: &[(u32, u64)]| ArchiveView {
+            grants: grants
+                .iter()
+                .map(|(timeline, granted_lsn)| (TimelineId(*timeline), Lsn(*granted_lsn)))
+                .collect(),
+            ..ArchiveView::default()
+        };
+        let second = || history(2, &[(1, 1000)]);
+        let fourth = || history(4, &[(1, 1000), (2, 3000)]);
+        type Histories = Vec<TimelineHistory>;
+        let cases: [(&str, ArchiveView, u32, u64, Histories, TimelineStatus); 12] = [
+            (
+                "the only timeline",
+                view(&[(1, 0)]),
+                1,
+                900,
+                vec![],
+                TimelineStatus::InHistory,
+            ),
+            (
+                "nothing is known of any grant",
+                view(&[]),
+                1,
+                900,
+                vec![],
+                TimelineStatus::InHistory,
+            ),
+            (
+                "the newest timeline",
+                view(&[(1, 0), (2, 990)]),
+                2,
+                1900,
+                vec![second()],
+                TimelineStatus::InHistory,
+            ),
+            (
+                "before the fork",
+                view(&[(1, 0), (2, 990)]),
+                1,
+                900,
+                vec![second()],
+                TimelineStatus::InHistory,
+            ),
+            (
+                "it ends at the fork",
+                view(&[(1, 0), (2, 990)]),
+                1,
+                1000,
+                vec![second()],
+                TimelineStatus::InHistory,
+            ),
+            (
+                "the fork is within it",
+                view(&[(1, 0), (2, 990)]),
+                1,
+                1001,
+                vec![second()],
+                TimelineStatus::Diverged,
+            ),
+            (
+                "beyond the fork",
+                view(&[(1, 0), (2, 990)]),
+                1,
+                5000,
+                vec![second()],
+                TimelineStatus::Diverged,
+            ),
+            (
+                "the fork is not known, and it is before it",
+                view(&[(1, 0), (2, 990)]),
+                1,
+                990,
+                vec![],
+                TimelineStatus::InHistory,
+            ),
+            (
+                "the fork is not known",
+                view(&[(1, 0), (2, 990)]),
+                1,
+                1000,
+                vec![],
+                TimelineStatus::Pending,
+            ),
+            (
+                "a grant that came to nothing, and the next one",
+                view(&[(1, 0), (2, 990), (4, 2990)]),
+                1,
+                1000,
+                vec![history(2, &[]), fourth()],
+                TimelineStatus::InHistory,
+            ),
+            (
+                "the newest grant is not known, an older fork is",
+                view(&[(1, 0), (2, 990), (4, 2990)]),
+                1,
+                1001,
+                vec![second()],
+                TimelineStatus::Diverged,
+            ),
+            (
+                "a timeline that the cluster's line does not go through",
+                view(&[(1, 0), (3, 990), (4, 2990)]),
+                3,
+                500,
+                vec![fourth()],
+                TimelineStatus::Diverged,
+            ),
+        ];
+        for (case, view, timeline, end, histories, expected) in cases {
+            let known = |of| histories.iter().find(|history| history.timeline == of).cloned();
+            let found = classify_segment(TimelineId(timeline), Lsn(end), &view, known);
+            assert_eq!(found, expected, "{case}");
+        }
+    }
+}

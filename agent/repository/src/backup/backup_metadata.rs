@@ -1,0 +1,416 @@
+//! The metadata of base backups: its format, how to list it, and the WAL and parent backups that a backup needs.
+
+use crate::error::Error;
+use crate::wal::inventory::{WalGap, Inventory, SegmentRange};
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::restore::tablespaces::Tablespace;
+use agent_core::pg::{Lsn, SystemId, TimelineId};
+use futures::StreamExt;
+use serde::{Deserialize, Serialize};
+
+/// The metadata of a base backup. It is written last, so a backup without metadata is unfinished.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupMetadata {
+    /// For example `20261121T072319Z-n2`.
+    pub id: String,
+    pub cluster: String,
+    pub incarnation: String,
+    pub system_id: SystemId,
+    /// The node whose server was copied.
+    pub node: String,
+    /// Whether that server was a standby.
+    pub from_standby: bool,
+    /// The `server_version_num`, for example 150018.
+    pub server_version: u32,
+    pub segment_bytes: u64,
+    /// The timeline on which the backup ended.
+    pub timeline: TimelineId,
+    /// The start of the WAL that a restore needs.
+    pub start: Lsn,
+    /// The LSN up to which a restore must replay at least.
+    pub stop: Lsn,
+    /// Unix time in milliseconds, from the agent's wall clock.
+    pub begun_ms: i64,
+    pub ended_ms: i64,
+    /// The parts in which the content is stored.
+    pub parts: Vec<Part>,
+    /// The total size of the parts before compression.
+    pub bytes: u64,
+    /// BLAKE3 of the parts' concatenated hexadecimal hashes.
+    pub hash: String,
+    /// The stored size, after compression and encryption.
+    pub stored_bytes: u64,
+    /// BLAKE3 of PostgreSQL's backup manifest.
+    pub manifest_hash: String,
+    /// The parent of an incremental backup. `None` for a full backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+    /// The tablespaces outside the data directory.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tablespaces: Vec<Tablespace>,
+    /// The server found incorrect page checksums. No standby and no incremental backup is based on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub damaged_pages: bool,
+    /// Absent in backups by pgctl 0.2.0 and earlier, and in the incremental backups based on those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocks: Option<BlockIndexInfo>,
+}
+
+/// Describes a backup whose parts have block indexes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockIndexInfo {
+    /// BLAKE3 of the file list.
+    pub files_hash: String,
+    /// The parts contain only blocks, and do not form a tar archive.
+    pub packed: bool,
+    /// Size of the archive that the server sent.
+    pub source_bytes: u64,
+    /// The number of leading parts that interrupted attempts wrote.
+    pub resumed_parts: usize,
+    /// Whether the server had data checksums, if known.
+    pub checksums: Option<bool>,
+}
+
+/// One part of a backup's archive.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    pub bytes: u64,
+    /// Empty for a number that a resumed backup skips.
+    pub hash: String,
+    /// BLAKE3 of the part's block index.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<String>,
+}
+
+impl Part {
+    pub(crate) fn exists(&self) -> bool {
+        !self.hash.is_empty()
+    }
+}
+
+/// Returns the hash of a backup that consists of these parts.
+pub(crate) fn combined_hash(parts: &[Part]) -> String {
+    let all: String = parts.iter().map(|part| part.hash.as_str()).collect();
+    crate::format::envelope::hash(all.as_bytes())
+}
+
+/// Lists every finished base backup of an incarnation, oldest first.
+///
+/// # Errors
+/// Fails if the listing fails or any metadata is damaged, because a caller that deletes or builds on backups must see
+/// all of them.
+pub async fn backups(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<BackupMetadata>, Error> {
+    let (found, mut damaged) = readable_backups(repository, incarnation).await?;
+    match damaged.pop() {
+        Some(error) => Err(error),
+        None => Ok(found),
+    }
+}
+
+/// Like [`backups`], but returns damaged metadata as a separate list of errors. Readers use this so that one damaged
+/// object does not hide the other backups.
+///
+/// # Errors
+/// Fails if the listing fails or an encryption key is missing.
+pub async fn readable_backups(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<(Vec<BackupMetadata>, Vec<Error>), Error> {
+    let (mut found, mut damaged): (Vec<BackupMetadata>, Vec<Error>) = Default::default();
+    // List directories, because listing objects would include every part.
+    let ids = repository.store.list_dirs(&incarnation.backups()).await?;
+    let read = |id: String| async move { repository.read_json(&incarnation.backup(&id)).await };
+    let mut entries = futures::stream::iter(ids)
+        .map(read)
+        .buffered(crate::wal::listing::CONCURRENCY);
+    while let Some(entry) = entries.next().await {
+        match entry {
+            Ok(entry) => found.push(entry),
+            // The backup is unfinished or is being deleted.
+            Err(error) if error.is_missing() => {}
+            Err(error @ Error::Damaged { .. }) => damaged.push(error),
+            Err(error) => return Err(error),
+        }
+    }
+    found.sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
+    Ok((found, damaged))
+}
+
+/// Reads PostgreSQL's manifest of a backup, which an incremental backup based on it needs.
+///
+/// # Errors
+/// Fails if the manifest is damaged or missing. Older pgctl versions stored it only inside the archive.
+pub async fn manifest_of(repository: &Repository, backup: &BackupMetadata) -> Result<Vec<u8>, Error> {
+    let incarnation = IncarnationKey::new(&backup.cluster, backup.system_id);
+    let key = incarnation.manifest(&backup.id);
+    let (header, manifest) = repository.read(&key).await?;
+    if header.hash != backup.manifest_hash {
+        return Err(repository.damaged(&key, "manifest does not match the backup metadata"));
+    }
+    Ok(manifest)
+}
+
+impl BackupMetadata {
+    /// See [`BlockIndexInfo::packed`].
+    #[must_use]
+    pub fn is_packed(&self) -> bool {
+        self.blocks.as_ref().is_some_and(|blocks| blocks.packed)
+    }
+
+    /// See [`BlockIndexInfo::source_bytes`].
+    #[must_use]
+    pub fn source_bytes(&self) -> u64 {
+        self.blocks
+            .as_ref()
+            .map_or(self.bytes, |blocks| blocks.source_bytes)
+    }
+
+    /// Returns the key and hash of every object that the backup needs. Only backups with block indexes need the
+    /// manifest object.
+    pub(crate) fn objects(&self, incarnation: &IncarnationKey) -> Vec<(String, String)> {
+        let mut objects = Vec::new();
+        for (number, part) in self.parts.iter().enumerate().filter(|(_, part)| part.exists()) {
+            objects.push((incarnation.part(&self.id, number), part.hash.clone()));
+            objects.extend(
+                part.index
+                    .clone()
+                    .map(|hash| (incarnation.index(&self.id, number), hash)),
+            );
+        }
+        if let Some(blocks) = &self.blocks {
+            objects.push((incarnation.files(&self.id), blocks.files_hash.clone()));
+            objects.push((incarnation.manifest(&self.id), self.manifest_hash.clone()));
+        }
+        objects
+    }
+
+    /// Returns the gaps in the WAL that this backup needs to reach consistency. The backup is complete if there are
+    /// none.
+    #[must_use]
+    pub fn missing_wal(&self, inventory: &Inventory) -> Vec<WalGap> {
+        let spans = self.required_wal(inventory);
+        spans
+            .into_iter()
+            .flat_map(|span| inventory.gaps_in(span))
+            .collect()
+    }
+
+    /// Returns the WAL segments from the backup's start to its end. If a timeline switch follows the end within the
+    /// same segment, that segment may be archived only on the later timeline, which starts with a copy of it.
+    #[must_use]
+    pub fn required_wal(&self, inventory: &Inventory) -> Vec<SegmentRange> {
+        let own = self.required_wal_along(inventory, self.timeline);
+        let is_archived = |spans: &Vec<SegmentRange>| spans.iter().all(|span| inventory.missing_ranges(*span).is_empty());
+        if is_archived(&own) {
+            return own;
+        }
+        let later = inventory.histories.keys().copied();
+        let later = later.filter(|timeline| *timeline != self.timeline && self.can_reach(inventory, *timeline));
+        let mut found = later.map(|timeline| self.required_wal_along(inventory, timeline));
+        found
+            .find(|spans| !spans.is_empty() && is_archived(spans))
+            .unwrap_or(own)
+    }
+
+    /// Returns the segments from the backup's start to its end in the history of `timeline`.
+    fn required_wal_along(&self, inventory: &Inventory, timeline: TimelineId) -> Vec<SegmentRange> {
+        let last = inventory.segment_number(Lsn(self.stop.0.saturating_sub(1)));
+        let spans = inventory
+            .recovery_ranges(self.start_timeline(inventory), self.start, timeline)
+            .unwrap_or_default();
+        let clipped = spans.into_iter().map(|span| SegmentRange {
+            last: span.last.min(last),
+            ..span
+        });
+        clipped.filter(|span| span.first <= span.last).collect()
+    }
+
+    /// Returns the timeline of the backup's first WAL. A backup of a standby can start on an earlier timeline than it
+    /// ends on.
+    #[must_use]
+    pub fn start_timeline(&self, inventory: &Inventory) -> TimelineId {
+        inventory
+            .histories
+            .get(&self.timeline)
+            .and_then(|history| history.switches.iter().find(|switch| self.start < switch.end))
+            .map_or(self.timeline, |switch| switch.timeline)
+    }
+
+    /// Returns whether recovery from this backup can follow `timeline`. That must be the backup's timeline, or have
+    /// forked from it after the backup's end.
+    #[must_use]
+    pub fn can_reach(&self, inventory: &Inventory, timeline: TimelineId) -> bool {
+        timeline == self.timeline
+            || inventory.histories.get(&timeline).is_some_and(|history| {
+                history
+                    .switches
+                    .iter()
+                    .any(|switch| switch.timeline == self.timeline && self.stop <= switch.end)
+            })
+    }
+}
+
+/// Returns the backups that a restore of `id` needs, from the full backup to `id`. Returns `None` if any is missing.
+#[must_use]
+pub fn chain<'a>(backups: &'a [BackupMetadata], id: &str) -> Option<Vec<&'a BackupMetadata>> {
+    let mut found = Vec::new();
+    let mut next_id = Some(id);
+    while let Some(id) = next_id {
+        let entry = backups.iter().find(|entry| entry.id == id)?;
+        // The parent links form a cycle.
+        if found.len() > backups.len() {
+            return None;
+        }
+        found.push(entry);
+        next_id = entry.parent.as_deref();
+    }
+    found.reverse();
+    Some(found)
+}
+
+/// Returns the backups that can be restored now: their required WAL is archived, and all their ancestors exist.
+#[must_use]
+pub fn complete_backups<'a>(backups: &'a [BackupMetadata], inventory: &Inventory) -> Vec<&'a BackupMetadata> {
+    let is_complete = |entry: &&BackupMetadata| entry.missing_wal(inventory).is_empty() && chain(backups, &entry.id).is_some();
+    backups.iter().filter(is_complete).collect()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::wal::inventory::tests::{MIB, inventory_with};
+
+    pub(crate) fn entry(id: &str, timeline: u32, start: u64, stop: u64, ended_ms: i64) -> BackupMetadata {
+        BackupMetadata {
+            id: id.to_owned(),
+            cluster: "demo".to_owned(),
+            incarnation: "1".to_owned(),
+            system_id: SystemId(1),
+            node: "n2".to_owned(),
+            from_standby: true,
+            server_version: 150_000,
+            segment_bytes: MIB,
+            timeline: TimelineId(timeline),
+            start: Lsn(start),
+            stop: Lsn(stop),
+            begun_ms: ended_ms - 10,
+            ended_ms,
+            parts: Vec::new(),
+            bytes: 0,
+            hash: String::new(),
+            stored_bytes: 0,
+            manifest_hash: String::new(),
+            parent: None,
+            tablespaces: Vec::new(),
+            damaged_pages: false,
+            blocks: None,
+        }
+    }
+
+    #[test]
+    fn a_backup_is_complete_only_with_its_wal() {
+        let backup = entry("b", 1, 4 * MIB + 40, 6 * MIB, 0);
+        let missing_segments = |inventory: &Inventory| {
+            backup
+                .missing_wal(inventory)
+                .iter()
+                .map(|gap| gap.segments)
+                .sum::<u64>()
+        };
+        assert_eq!(missing_segments(&inventory_with(&[(1, 4..=5)], &[])), 0);
+        assert_eq!(missing_segments(&inventory_with(&[(1, 5..=5)], &[])), 1);
+        assert_eq!(missing_segments(&inventory_with(&[], &[])), 2);
+        let further = entry("b", 1, 4 * MIB + 40, 6 * MIB + 1, 0);
+        assert_eq!(further.missing_wal(&inventory_with(&[(1, 4..=5)], &[])).len(), 1);
+    }
+
+    #[test]
+    fn incremental_backup_needs_all_ancestors() {
+        let mut all: Vec<BackupMetadata> = (0..4)
+            .map(|n| entry(&n.to_string(), 1, MIB, 2 * MIB, n))
+            .collect();
+        all[1].parent = Some("0".to_owned());
+        all[2].parent = Some("1".to_owned());
+        all[3].parent = Some("gone".to_owned());
+        let ids = |id| chain(&all, id).map(|found| found.iter().map(|it| it.id.clone()).collect::<Vec<_>>());
+        assert_eq!(ids("0"), Some(vec!["0".to_owned()]));
+        assert_eq!(ids("2").map(|found| found.join(" ")), Some("0 1 2".to_owned()));
+        assert_eq!(ids("3"), None);
+        let mut cycle = all.clone();
+        cycle[0].parent = Some("2".to_owned());
+        assert_eq!(chain(&cycle, "1"), None, "a cycle has no full backup");
+        let is_complete = complete_backups(&all, &inventory_with(&[(1, 1..=1)], &[]));
+        assert_eq!(is_complete.len(), 3);
+    }
+
+    #[test]
+    fn timeline_forked_before_backup_end_is_unreachable() {
+        let history: &[(u32, u64)] = &[(1, 5 * MIB + 9)];
+        let inventory = inventory_with(&[(1, 4..=6), (2, 5..=5)], &[(2, history)]);
+        for (stop, reaches) in [(5 * MIB, true), (5 * MIB + 9, true), (5 * MIB + 10, false)] {
+            let backup = entry("b", 1, 4 * MIB + 40, stop, 0);
+            assert_eq!(backup.can_reach(&inventory, TimelineId(2)), reaches, "{stop}");
+            assert!(backup.can_reach(&inventory, TimelineId(1)));
+        }
+        let later = entry("b", 2, 5 * MIB + 10, 6 * MIB, 0);
+        assert!(!later.can_reach(&inventory, TimelineId(1)), "an earlier timeline is unreachable");
+    }
+
+    #[test]
+    fn restore_to_before_failover_abandons_backups_on_both_timelines() {
+        // A recovery targeted timeline 2, which begins in segment 9, but ended in segment 6.
+        let second: &[(u32, u64)] = &[(1, 9 * MIB + 9)];
+        let third: &[(u32, u64)] = &[(1, 9 * MIB + 9), (2, 6 * MIB + 9)];
+        let inventory = inventory_with(&[], &[(2, second), (3, third)]);
+        // Each case has a backup's timeline, start and stop, whether it can reach timelines 2 and 3, and its start
+        // timeline.
+        for (timeline, start, stop, reaches, origin_timeline) in [
+            (1, 4 * MIB, 5 * MIB, [true, true], 1),
+            (1, 6 * MIB, 6 * MIB + 9, [true, true], 1),
+            (1, 6 * MIB, 6 * MIB + 10, [true, false], 1),
+            (1, 7 * MIB, 8 * MIB, [true, false], 1),
+            (2, 8 * MIB, 10 * MIB, [true, false], 1),
+            (2, 10 * MIB, 11 * MIB, [true, false], 2),
+            (3, 6 * MIB, 7 * MIB, [false, true], 1),
+            (3, 7 * MIB, 8 * MIB, [false, true], 3),
+        ] {
+            let backup = entry("b", timeline, start, stop, 0);
+            let found = [2, 3].map(|to| backup.can_reach(&inventory, TimelineId(to)));
+            assert_eq!(found, reaches, "{timeline} {start:x} {stop:x}");
+            assert_eq!(
+                backup.start_timeline(&inventory),
+                TimelineId(origin_timeline),
+                "{timeline} {start:x} {stop:x}"
+            );
+        }
+    }
+
+    #[test]
+    fn fork_segment_may_exist_only_on_next_timeline() {
+        let history: &[(u32, u64)] = &[(1, 5 * MIB + 9)];
+        // The primary crashed just after the backup, so segment 5 was never completed on timeline 1.
+        let inventory = inventory_with(&[(1, 4..=4), (2, 5..=5)], &[(2, history)]);
+        let gap_count = |stop| entry("b", 1, 4 * MIB + 40, stop, 0).missing_wal(&inventory).len();
+        assert_eq!(gap_count(5 * MIB + 9), 0);
+        assert_eq!(gap_count(5 * MIB + 10), 1, "the backup ends after the fork");
+        assert_eq!(gap_count(7 * MIB), 1, "far more");
+        let incomplete = inventory_with(&[(2, 5..=5)], &[(2, history)]);
+        assert_eq!(
+            entry("b", 1, 4 * MIB + 40, 5 * MIB + 1, 0).missing_wal(&incomplete).len(),
+            1,
+            "segment 4 is missing"
+        );
+    }
+
+    #[test]
+    fn standby_backup_may_start_on_previous_timeline() {
+        let history: &[(u32, u64)] = &[(1, 5 * MIB + 9)];
+        let backup = entry("b", 2, 4 * MIB + 40, 6 * MIB, 0);
+        assert_eq!(
+            backup.missing_wal(&inventory_with(&[(1, 4..=4), (2, 5..=5)], &[(2, history)])),
+            []
+        );
+        assert_eq!(backup.missing_wal(&inventory_with(&[(2, 5..=5)], &[(2, history)])).len(), 1);
+    }
+}

@@ -1,0 +1,57 @@
+//! The directories, links and files of a backup, as a restore creates them. One JSON object per line.
+
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Item {
+    pub path: String,
+    #[serde(flatten)]
+    pub kind: ItemKind,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+pub(super) enum ItemKind {
+    Directory,
+    Link {
+        target: String,
+    },
+    File {
+        bytes: u64,
+        mode: u32,
+        /// The restored file does not have the checksum in the server's manifest.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        combined: bool,
+    },
+}
+
+impl Item {
+    pub(super) fn append_to(&self, list: &mut Vec<u8>) -> Result<(), String> {
+        serde_json::to_writer(&mut *list, self).map_err(|error| error.to_string())?;
+        list.push(b'\n');
+        Ok(())
+    }
+}
+
+pub(super) async fn read(repository: &Repository, backup: &BackupMetadata) -> Result<Vec<Item>, Error> {
+    let key = IncarnationKey::new(&backup.cluster, backup.system_id).files(&backup.id);
+    let (header, content) = repository.read(&key).await?;
+    if backup
+        .blocks
+        .as_ref()
+        .is_none_or(|blocks| blocks.files_hash != header.hash)
+    {
+        return Err(repository.damaged(&key, "file list does not match the backup metadata"));
+    }
+    let items = serde_json::Deserializer::from_slice(&content).into_iter::<Item>();
+    let items = items.map(|item| {
+        let item = item.map_err(|error| error.to_string())?;
+        crate::backup::tar::sanitize_path(&item.path).map(|_| item)
+    });
+    let items: Result<Vec<Item>, String> = items.collect();
+    items.map_err(|why| repository.damaged(&key, format!("invalid file list: {why}")))
+}

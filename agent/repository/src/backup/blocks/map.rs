@@ -1,0 +1,162 @@
+//! Maps each block that a new backup need not store again to its digest.
+//!
+//! The digests take 0.3% of the database's size, so they are kept in an unlinked temporary file.
+
+use super::BLOCK;
+use super::file_list::{self, ItemKind};
+use super::index::{self, Digest, Run};
+use super::resume::InterruptedBackup;
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use futures::TryStreamExt;
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+const DIGEST_BYTES: u64 = Digest::BYTES as u64;
+
+#[derive(Debug)]
+pub(crate) struct BlockMap {
+    slots: HashMap<Box<str>, Slot>,
+    /// A block without a record reads as the default digest, which no content has.
+    table: File,
+    end: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Slot {
+    offset: u64,
+    blocks: u64,
+}
+
+impl BlockMap {
+    /// Loads the blocks of the last backup in `chain`, and then those of `interrupted`. Page LSNs are kept only for the
+    /// backups that `trusts_lsns` accepts.
+    pub(crate) async fn load(
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        chain: &[BackupMetadata],
+        interrupted: Option<&InterruptedBackup>,
+        trusts_lsns: impl Fn(&BackupMetadata) -> bool,
+        directory: &Path,
+    ) -> Result<BlockMap, Error> {
+        let failed = |error| Error::file("write a temporary file in", directory)(error);
+        let mut map = BlockMap {
+            slots: HashMap::new(),
+            table: temporary_file(directory).map_err(failed)?,
+            end: 0,
+        };
+        if let Some(parent) = chain.last() {
+            for (path, blocks) in BlockMap::block_counts(repository, parent).await? {
+                map.allocate(path, blocks);
+            }
+            map.table.set_len(map.end).map_err(failed)?;
+        }
+        for backup in chain {
+            // A page that was modified during a backup can be torn in that backup.
+            let stable_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
+            let all = (0..backup.parts.len()).collect();
+            let mut indexes = index::read_all(repository, incarnation, &backup.id, &backup.parts, all);
+            while let Some((_, runs)) = indexes.try_next().await? {
+                for run in runs {
+                    map.insert(&run, stable_below).map_err(failed)?;
+                }
+            }
+        }
+        if let Some(InterruptedBackup { id, parts, .. }) = interrupted {
+            let mut indexes = index::read_all(repository, incarnation, id, parts, (0..parts.len()).collect());
+            while let Some((_, runs)) = indexes.try_next().await? {
+                for run in runs {
+                    map.grow(&run)
+                        .and_then(|()| map.insert(&run, 0))
+                        .map_err(failed)?;
+                }
+            }
+        }
+        Ok(map)
+    }
+
+    /// Returns the number of blocks in each file of `backup`.
+    async fn block_counts(repository: &Repository, backup: &BackupMetadata) -> Result<HashMap<Box<str>, u64>, Error> {
+        let items = file_list::read(repository, backup).await?.into_iter();
+        let files = items.filter_map(|item| match item.kind {
+            ItemKind::File { bytes, .. } => Some((item.path.into(), bytes.div_ceil(BLOCK))),
+            ItemKind::Directory | ItemKind::Link { .. } => None,
+        });
+        Ok(files.collect())
+    }
+
+    pub(super) fn digests(&self, path: &str) -> io::Result<Vec<Digest>> {
+        let encoded = self.encoded(path)?;
+        let mut input = encoded.as_slice();
+        Ok(std::iter::from_fn(|| Digest::decode(&mut input)).collect())
+    }
+
+    fn encoded(&self, path: &str) -> io::Result<Vec<u8>> {
+        let Some(slot) = self.slots.get(path) else {
+            return Ok(Vec::new());
+        };
+        let mut encoded = vec![0; usize::try_from(slot.blocks * DIGEST_BYTES).map_err(io::Error::other)?];
+        self.table.read_exact_at(&mut encoded, slot.offset)?;
+        Ok(encoded)
+    }
+
+    fn allocate(&mut self, path: Box<str>, blocks: u64) -> u64 {
+        let offset = self.end;
+        self.slots.insert(path, Slot { offset, blocks });
+        self.end += blocks * DIGEST_BYTES;
+        offset
+    }
+
+    fn grow(&mut self, run: &Run) -> io::Result<()> {
+        let blocks = run.file_bytes.div_ceil(BLOCK);
+        if self
+            .slots
+            .get(&*run.path)
+            .is_some_and(|slot| slot.blocks >= blocks)
+        {
+            return Ok(());
+        }
+        let existing = self.encoded(&run.path)?;
+        let offset = self.allocate(run.path.as_str().into(), blocks);
+        self.table.set_len(self.end)?;
+        self.table.write_all_at(&existing, offset)
+    }
+
+    fn insert(&self, run: &Run, stable_below: u64) -> io::Result<()> {
+        let Some(slot) = self.slots.get(&*run.path) else {
+            return Ok(());
+        };
+        let mut encoded = Vec::new();
+        for (_, digest) in (run.blocks().start..slot.blocks).zip(&run.digests) {
+            let version = if digest.version < stable_below {
+                digest.version
+            } else {
+                0
+            };
+            Digest { version, ..*digest }.encode(&mut encoded);
+        }
+        self.table
+            .write_all_at(&encoded, slot.offset + run.blocks().start * DIGEST_BYTES)
+    }
+}
+
+fn temporary_file(directory: &Path) -> io::Result<File> {
+    let name = crate::format::cipher::random_name().ok_or_else(|| io::Error::other("no random bytes"))?;
+    // PostgreSQL leaves files with this prefix out of backups.
+    let path = directory.join(format!("pgsql_tmp.pgctl-{name}"));
+    os_account::scope(|| {
+        let mut options = File::options();
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
+        std::fs::remove_file(&path).map(|()| file)
+    })
+}

@@ -1,0 +1,411 @@
+//! Restores a chain of backups block by block. Each block is written once, from the newest backup that has it, and is
+//! fetched only if no local file has it.
+
+use super::file_list::{self, Item, ItemKind};
+use super::index::{self, Run};
+use super::{BLOCK, MANIFEST};
+use crate::backup::backup_metadata::{BackupMetadata, manifest_of};
+use crate::error::Error;
+use crate::backup::incremental;
+use crate::format::layout::IncarnationKey;
+use crate::restore::delta_restore::{CONTROL_FILE, NEXT_CONTROL_FILE};
+use crate::backup::part_reader::{self, PartReader};
+use crate::repository::Repository;
+use crate::restore::tablespaces;
+use crate::restore::{Destination, RestoreStats};
+use futures::{StreamExt, TryStreamExt};
+use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
+use std::collections::{BTreeSet, HashMap};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+use tokio::sync::Semaphore;
+
+/// The number of blocks that are decompressed, checked and written together, while they are in the CPU cache.
+const WINDOW_BLOCKS: usize = 64;
+/// Bounds on the number of parts fetched concurrently. Within them, a restore fetches as many as fit into `FETCH_BYTES`
+/// at the backup's compression ratio.
+const STREAMS: Range<u64> = 4..12;
+const FETCH_BYTES: u64 = 96 << 20;
+const MAX_THREADS: usize = 8;
+
+/// An old data directory from which matching blocks are copied. It is only read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Seed {
+    pub data_dir: PathBuf,
+    /// The suffix that was appended to the old `PG_...` directory in each tablespace.
+    pub suffix: String,
+}
+
+impl Seed {
+    fn path_of(&self, path: &str) -> PathBuf {
+        match tablespaces::split_path(path).and_then(|(oid, rest)| Some((oid, rest.split_once('/')?))) {
+            Some((oid, (version, rest))) => {
+                let (dir, suffix) = (tablespaces::PG_TBLSPC, &self.suffix);
+                self.data_dir
+                    .join(format!("{dir}/{oid}/{version}{suffix}/{rest}"))
+            }
+            None => self.data_dir.join(path),
+        }
+    }
+}
+
+/// Restores all files, but leaves the control file under its temporary name. The tablespace links must already exist.
+pub(crate) async fn restore(
+    repository: &Repository,
+    chain: &[BackupMetadata],
+    destination: &Destination<'_>,
+    progress: &mut impl FnMut(u64),
+) -> Result<RestoreStats, Error> {
+    let Some(last) = chain.last() else {
+        return Ok(RestoreStats::default());
+    };
+    let incarnation = &IncarnationKey::new(&last.cluster, last.system_id);
+    let items = file_list::read(repository, last).await?;
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let disk = Arc::new(RestoreDisk {
+        target_dir: destination.data_dir.to_owned(),
+        is_delta: destination.delta,
+        seed: destination.seed.clone(),
+        files: target_files(&items),
+        threads: Semaphore::new(threads.clamp(2, MAX_THREADS)),
+        is_canceled: RwLock::new(false),
+    });
+    let _cancel = CancelOnDrop(&disk);
+    let combined = items
+        .iter()
+        .filter(|item| matches!(item.kind, ItemKind::File { combined: true, .. }));
+    let combined: BTreeSet<String> = combined.map(|item| item.path.clone()).collect();
+    disk.run(move |disk| disk.create_layout(&items)).await?;
+
+    let mut done = RestoreStats {
+        files: disk.files.len() as u64 + 1,
+        ..RestoreStats::default()
+    };
+    let mut claims = ClaimedBlocks::of(&disk.files);
+    for backup in chain.iter().rev() {
+        let mut numbers: Vec<usize> = (0..backup.parts.len()).collect();
+        if backup.is_packed() {
+            // A resumed backup has the newer content in later parts.
+            numbers.reverse();
+        }
+        let per_part = backup.stored_bytes / backup.parts.len().max(1) as u64;
+        let streams = (FETCH_BYTES / per_part.max(1)).clamp(STREAMS.start, STREAMS.end);
+        let disk = &disk;
+        let mut parts = index::read_all(repository, incarnation, &backup.id, &backup.parts, numbers)
+            .map_ok(|(number, runs)| {
+                let runs = claims.claim(&disk.files, &runs);
+                restore_part(repository, incarnation, backup, number, runs, disk)
+            })
+            .try_buffer_unordered(streams as usize)
+            .boxed();
+        while let Some((bytes, kept)) = parts.try_next().await? {
+            (done.bytes, done.kept_bytes) = (done.bytes + bytes, done.kept_bytes + kept);
+            progress(bytes);
+        }
+    }
+    if let Some((path, block)) = claims.first_unclaimed(&disk.files) {
+        let why = format!("no backup of the chain has block {block} of \"{path}\"");
+        return Err(repository.damaged(&incarnation.files(&last.id), why));
+    }
+
+    let manifest = manifest_of(repository, last).await?;
+    done.bytes += manifest.len() as u64;
+    let is_server_incremental = last.parent.is_some() && !last.is_packed();
+    let parent = chain.iter().rev().nth(1).filter(|_| is_server_incremental).cloned();
+    disk.run(move |disk| {
+        os_account::write(disk.target_dir.join(MANIFEST), manifest)?;
+        if let Some(parent) = &parent {
+            incremental::check_parent(&disk.target_dir, parent).map_err(io::Error::other)?;
+        }
+        if parent.is_some() || !combined.is_empty() {
+            incremental::convert_to_full(&disk.target_dir, &combined).map_err(io::Error::other)?;
+        }
+        Ok(())
+    })
+    .await?;
+    Ok(done)
+}
+
+/// Returns the bytes of `runs`, and how many of them were available locally.
+async fn restore_part(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backup: &BackupMetadata,
+    number: usize,
+    mut runs: Vec<Run>,
+    disk: &Arc<RestoreDisk>,
+) -> Result<(u64, u64), Error> {
+    let bytes = |runs: &[Run]| runs.iter().map(Run::bytes).sum::<u64>();
+    let total = bytes(&runs);
+    if total > 0 && (disk.is_delta || disk.seed.is_some()) {
+        runs = disk.run(move |disk| disk.reuse_local_blocks(&runs)).await?;
+    }
+    let missing = bytes(&runs);
+    if missing > 0 {
+        let key = incarnation.part(&backup.id, number);
+        let ranges: Vec<Range<u64>> = runs.iter().filter_map(Run::part_range).collect();
+        let fetched = part_reader::fetch(repository, &key, &backup.parts[number], &ranges).await?;
+        let written = disk.run(move |disk| match fetched.open() {
+            Ok(mut reader) => disk.write(&runs, &mut reader),
+            Err(damage) => Ok(Err(damage)),
+        });
+        written
+            .await?
+            .map_err(|damage| repository.damaged(&key, damage))?;
+    }
+    Ok((total, total - missing))
+}
+
+#[derive(Debug, Clone, Copy)]
+struct TargetFile {
+    bytes: u64,
+    mode: u32,
+    /// Position of the file's first block in [`ClaimedBlocks`].
+    first_bit: u64,
+}
+
+type Files = HashMap<Box<str>, TargetFile>;
+
+fn target_files(items: &[Item]) -> Files {
+    let mut next_bit = 0;
+    let files = items.iter().filter_map(|item| {
+        let ItemKind::File { bytes, mode, .. } = item.kind else {
+            return None;
+        };
+        let first_bit = next_bit;
+        next_bit += bytes.div_ceil(BLOCK);
+        let mode = mode & 0o700;
+        Some((
+            item.path.as_str().into(),
+            TargetFile {
+                bytes,
+                mode,
+                first_bit,
+            },
+        ))
+    });
+    files.collect()
+}
+
+/// One bit per block, set once the record to restore it from is known.
+struct ClaimedBlocks(Vec<u64>);
+
+impl ClaimedBlocks {
+    fn of(files: &Files) -> ClaimedBlocks {
+        let ends = files
+            .values()
+            .map(|file| file.first_bit + file.bytes.div_ceil(BLOCK));
+        ClaimedBlocks(vec![0; ends.max().unwrap_or(0).div_ceil(64) as usize])
+    }
+
+    fn is_set(&self, bit: u64) -> bool {
+        self.0[(bit / 64) as usize] & 1 << (bit % 64) != 0
+    }
+
+    /// Claims and returns the blocks of `runs` that are within the restored files and that no newer record has claimed.
+    fn claim(&mut self, files: &Files, runs: &[Run]) -> Vec<Run> {
+        let mut taken = Vec::new();
+        for run in runs {
+            let Some(file) = files.get(&*run.path) else {
+                continue;
+            };
+            taken.extend(run.select(WINDOW_BLOCKS, |block| {
+                let bit = file.first_bit + block;
+                let is_free = block * BLOCK < file.bytes && !self.is_set(bit);
+                if is_free {
+                    self.0[(bit / 64) as usize] |= 1 << (bit % 64);
+                }
+                is_free
+            }));
+        }
+        taken
+    }
+
+    fn first_unclaimed<'a>(&self, files: &'a Files) -> Option<(&'a str, u64)> {
+        files.iter().find_map(|(path, file)| {
+            let block = (0..file.bytes.div_ceil(BLOCK)).find(|block| !self.is_set(file.first_bit + block))?;
+            Some((&**path, block))
+        })
+    }
+}
+
+/// The restore destination, shared by the worker threads.
+struct RestoreDisk {
+    target_dir: PathBuf,
+    /// The destination already has files, whose matching blocks are kept.
+    is_delta: bool,
+    seed: Option<Seed>,
+    files: Files,
+    threads: Semaphore,
+    /// Workers hold the read lock.
+    is_canceled: RwLock<bool>,
+}
+
+/// Waits for the running workers, so that nothing is written after the restore has returned or was dropped.
+struct CancelOnDrop<'a>(&'a RestoreDisk);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        *self.0.is_canceled.write().unwrap_or_else(PoisonError::into_inner) = true;
+    }
+}
+
+impl RestoreDisk {
+    async fn run<T: Send + 'static>(
+        self: &Arc<RestoreDisk>,
+        work: impl FnOnce(&RestoreDisk) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let _thread = self.threads.acquire().await;
+        let disk = Arc::clone(self);
+        let done = tokio::task::spawn_blocking(move || {
+            let is_canceled = disk.is_canceled.read().unwrap_or_else(PoisonError::into_inner);
+            match *is_canceled {
+                true => Err(io::ErrorKind::Interrupted.into()),
+                false => os_account::scope(|| work(&disk)),
+            }
+        });
+        let done = done.await.unwrap_or_else(|error| Err(error.into()));
+        done.map_err(Error::file("restore into", &self.target_dir))
+    }
+
+    /// Returns the destination path of a file. The control file gets a temporary name, so that the server cannot start
+    /// on an incomplete restore.
+    fn path_of(&self, path: &str) -> PathBuf {
+        self.target_dir.join(if path == CONTROL_FILE {
+            NEXT_CONTROL_FILE
+        } else {
+            path
+        })
+    }
+
+    /// Removes what the backup does not have, and creates the directories and the empty files.
+    fn create_layout(&self, items: &[Item]) -> io::Result<()> {
+        if self.is_delta {
+            let listed: BTreeSet<PathBuf> = items.iter().map(|item| self.path_of(&item.path)).collect();
+            incremental::remove_all_but(&self.target_dir, &listed).map_err(io::Error::other)?;
+        }
+        let mut directories = BTreeSet::new();
+        for item in items {
+            let path = Path::new(&item.path);
+            let directory = match item.kind {
+                ItemKind::Directory => Some(path),
+                ItemKind::File { .. } => path.parent(),
+                ItemKind::Link { .. } => None,
+            };
+            if let Some(directory) = directory.filter(|directory| directories.insert(*directory)) {
+                let directory = self.target_dir.join(directory);
+                fs::create_dir_all(&directory)
+                    .and_then(|()| fs::set_permissions(&directory, Permissions::from_mode(0o700)))
+                    .map_err(with_path(&item.path))?;
+            }
+            if let ItemKind::File { bytes: 0, .. } = item.kind {
+                self.open(&item.path).map_err(with_path(&item.path))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn open(&self, path: &str) -> io::Result<File> {
+        let target = self.files.get(path).ok_or(io::ErrorKind::NotFound)?;
+        let mut options = File::options();
+        options
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(target.mode);
+        let file = options
+            .custom_flags(OFlag::O_NOFOLLOW.bits())
+            .open(self.path_of(path))?;
+        if self.is_delta {
+            let found = file.metadata()?;
+            if found.len() > target.bytes {
+                file.set_len(target.bytes)?;
+            }
+            if found.permissions().mode() & 0o777 != target.mode {
+                file.set_permissions(Permissions::from_mode(target.mode))?;
+            }
+        }
+        Ok(file)
+    }
+
+    /// Returns the blocks that neither the destination nor the seed has. A block that cannot be read is fetched.
+    fn reuse_local_blocks(&self, runs: &[Run]) -> io::Result<Vec<Run>> {
+        let mut missing = Vec::new();
+        let mut buffer = vec![0; WINDOW_BLOCKS * BLOCK as usize];
+        for runs in runs.chunk_by(|a, b| a.path == b.path) {
+            let path = &runs[0].path;
+            let file = self.open(path).map_err(with_path(path))?;
+            let seed = self
+                .seed
+                .as_ref()
+                .and_then(|seed| os_account::open(seed.path_of(path)).ok());
+            for run in runs {
+                let mut differing = vec![run.clone()];
+                if self.is_delta {
+                    differing = differences(run, &file, &mut buffer).0;
+                }
+                for run in differing {
+                    let Some(seed) = &seed else {
+                        missing.push(run);
+                        continue;
+                    };
+                    let (rest, content) = differences(&run, seed, &mut buffer);
+                    // The blocks that differ are overwritten later.
+                    file.write_all_at(content, run.file_range().start)
+                        .map_err(with_path(path))?;
+                    missing.extend(rest);
+                }
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Writes `runs` from the part to their files. The inner error describes damage in the part.
+    fn write(&self, runs: &[Run], reader: &mut PartReader) -> io::Result<Result<(), String>> {
+        for runs in runs.chunk_by(|a, b| a.path == b.path) {
+            let path = &runs[0].path;
+            let file = self.open(path).map_err(with_path(path))?;
+            for run in runs {
+                let zeros;
+                let content = match run.part_range() {
+                    Some(range) => reader.read(range),
+                    None => {
+                        zeros = vec![0; run.bytes() as usize];
+                        Ok(zeros.as_slice())
+                    }
+                };
+                match content.and_then(|content| run.check(content).map(|()| content)) {
+                    Ok(content) => file
+                        .write_all_at(content, run.file_range().start)
+                        .map_err(with_path(path))?,
+                    Err(damage) => return Ok(Err(damage)),
+                }
+            }
+            if runs.len() > 1 {
+                // Starts the writeback, so that the disk works before the final flush, which reports any error.
+                let (start, end) = (runs[0].file_range().start, runs[runs.len() - 1].file_range().end);
+                let (start, length) = (start.cast_signed(), end.saturating_sub(start).cast_signed());
+                let _ = posix_fadvise(&file, start, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+            }
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// Returns the blocks of `run` that differ in `file`, and the file's content in the run's range.
+fn differences<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> (Vec<Run>, &'a [u8]) {
+    let length = file.read_at(&mut buffer[..run.bytes() as usize], run.file_range().start);
+    let content = &buffer[..length.unwrap_or(0)];
+    let mut pairs = run.digests.iter().zip(content.chunks(BLOCK as usize));
+    let differs = |_| !pairs.next().is_some_and(|(digest, block)| digest.matches(block));
+    (run.select(WINDOW_BLOCKS, differs), content)
+}
+
+fn with_path(path: &str) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("\"{path}\": {error}"))
+}

@@ -1,0 +1,192 @@
+//! Cuts the server's tar archive into parts at block boundaries, and builds their indexes and the file list.
+
+use super::file_list::{Item, ItemKind};
+use super::index::{self, Digest, Run};
+use super::map::BlockMap;
+use super::{BLOCK, MANIFEST};
+use crate::backup::tar::{Entry, EntryKind, Visitor};
+use agent_core::pg::relation_file;
+use std::collections::VecDeque;
+
+/// The maximum size of a part before compression.
+const PART_BYTES: usize = 16 << 20;
+
+/// The content of the parts.
+#[derive(Debug)]
+pub(crate) enum Mode {
+    /// The archive of a full backup.
+    Archive,
+    /// Only the blocks that differ from those in the map.
+    Changes(BlockMap),
+}
+
+pub(crate) struct FinishedPart {
+    pub content: Vec<u8>,
+    pub index: Vec<u8>,
+}
+
+pub(crate) struct Splitter {
+    mode: Mode,
+    buffer: Vec<u8>,
+    runs: Vec<Run>,
+    file: Option<OpenFile>,
+    pub list: Vec<u8>,
+    pub finished: VecDeque<FinishedPart>,
+    /// Buffers of stored parts. Reusing them avoids page faults.
+    pub spare_buffers: Vec<Vec<u8>>,
+}
+
+struct OpenFile {
+    path: String,
+    bytes: u64,
+    is_main_fork: bool,
+    stored_digests: Vec<Digest>,
+    combined: bool,
+    /// The number of complete blocks received.
+    received: u32,
+    /// Bytes of the next block, which are at the end of the buffer.
+    pending: usize,
+}
+
+impl Splitter {
+    pub(crate) fn new(mode: Mode) -> Splitter {
+        Splitter {
+            mode,
+            buffer: Vec::with_capacity(PART_BYTES),
+            runs: Vec::new(),
+            file: None,
+            list: Vec::new(),
+            finished: VecDeque::new(),
+            spare_buffers: Vec::new(),
+        }
+    }
+
+    pub(crate) fn is_packed(&self) -> bool {
+        matches!(self.mode, Mode::Changes(_))
+    }
+
+    pub(crate) fn finish_part(&mut self) {
+        if self.buffer.is_empty() && self.runs.is_empty() {
+            return;
+        }
+        let mut next = self.spare_buffers.pop().unwrap_or_else(|| Vec::with_capacity(PART_BYTES));
+        next.clear();
+        self.finished.push_back(FinishedPart {
+            content: std::mem::replace(&mut self.buffer, next),
+            index: index::encode(&std::mem::take(&mut self.runs)),
+        });
+    }
+
+    fn record(&mut self, file: &OpenFile, block: u32, offset: u32, digest: Digest) {
+        let continues = |run: &Run| {
+            let next = run.part_range().map(|range| range.end);
+            run.blocks().end == u64::from(block) && next == Some(u64::from(offset)) && run.path == file.path
+        };
+        match self.runs.last_mut() {
+            Some(run) if continues(run) => run.digests.push(digest),
+            _ => self.runs.push(Run {
+                path: file.path.clone(),
+                file_bytes: file.bytes,
+                first_block: block,
+                offset: Some(offset),
+                digests: vec![digest],
+            }),
+        }
+    }
+
+    fn read_blocks(&mut self, file: &mut OpenFile, mut piece: &[u8]) {
+        while !piece.is_empty() {
+            let block = file.received;
+            let length = (file.bytes - u64::from(block) * BLOCK).min(BLOCK) as usize;
+            if file.pending == 0 && self.buffer.len() + length > PART_BYTES {
+                self.finish_part();
+            }
+            let (chunk, rest) = piece.split_at(piece.len().min(length - file.pending));
+            self.buffer.extend_from_slice(chunk);
+            (file.pending, piece) = (file.pending + chunk.len(), rest);
+            if file.pending < length {
+                break;
+            }
+            (file.pending, file.received) = (0, file.received + 1);
+            let start = self.buffer.len() - length;
+            let digest = Digest::of(&self.buffer[start..], file.is_main_fork);
+            match file.stored_digests.get(block as usize) {
+                Some(stored_digests) if stored_digests.hash == digest.hash => self.buffer.truncate(start),
+                // The same page from another node. Only hint bits and unused space differ.
+                Some(stored_digests) if stored_digests.version != 0 && stored_digests.version == digest.version => {
+                    file.combined = true;
+                    self.buffer.truncate(start);
+                }
+                _ => self.record(file, block, start as u32, digest),
+            }
+        }
+    }
+}
+
+impl Visitor for Splitter {
+    fn framing(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() && !self.is_packed() {
+            if self.buffer.len() == PART_BYTES {
+                self.finish_part();
+            }
+            let (chunk, rest) = bytes.split_at(bytes.len().min(PART_BYTES - self.buffer.len()));
+            self.buffer.extend_from_slice(chunk);
+            bytes = rest;
+        }
+    }
+
+    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+        let kind = match &entry.kind {
+            EntryKind::Directory => ItemKind::Directory,
+            EntryKind::Link(target) => ItemKind::Link {
+                target: target.clone(),
+            },
+            EntryKind::File if entry.path == MANIFEST => return Ok(()),
+            EntryKind::File => {
+                let stored_digests = match &self.mode {
+                    Mode::Archive => Ok(Vec::new()),
+                    Mode::Changes(map) => map.digests(&entry.path),
+                };
+                let path = entry.path.clone();
+                self.file = Some(OpenFile {
+                    is_main_fork: relation_file::parse(&path).is_some_and(|file| file.is_main_fork),
+                    path,
+                    bytes: entry.bytes,
+                    stored_digests: stored_digests.map_err(|error| format!("could not read the block hashes: {error}"))?,
+                    combined: false,
+                    received: 0,
+                    pending: 0,
+                });
+                return Ok(());
+            }
+        };
+        let path = entry.path.clone();
+        Item { path, kind }.append_to(&mut self.list)
+    }
+
+    fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), String> {
+        let Some(mut file) = self.file.take() else {
+            self.framing(piece);
+            return Ok(());
+        };
+        self.read_blocks(&mut file, piece);
+        self.file = Some(file);
+        Ok(())
+    }
+
+    fn end(&mut self, entry: &Entry) -> Result<(), String> {
+        let Some(file) = self.file.take() else {
+            return Ok(());
+        };
+        let kind = ItemKind::File {
+            bytes: file.bytes,
+            mode: entry.mode,
+            combined: file.combined,
+        };
+        Item {
+            path: file.path,
+            kind,
+        }
+        .append_to(&mut self.list)
+    }
+}

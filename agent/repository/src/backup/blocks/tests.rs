@@ -1,0 +1,514 @@
+//! Backs up a model of a data directory, and compares each restore with it.
+
+use super::{Seed, find_interrupted};
+use crate::backup::{BackupIdentity, BackupWriter, BlockReuse};
+use crate::backup::backup_metadata::{BackupMetadata, backups, chain};
+use crate::format::codec::Codec;
+use crate::config::RepositoryConfig;
+use crate::backup::control_file::ControlCheck;
+use crate::backup::control_file::tests::control_file;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::backup::tar::tests::entry;
+use crate::restore::{Destination, RestoreStats, restore};
+use crate::verify::verify;
+use agent_core::pg::SystemId;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const PAGE: usize = 8192;
+const SYSTEM: SystemId = SystemId(77);
+const TABLE: &str = "base/1/100";
+/// The start LSN of every backup.
+const START: u64 = 0x40_0028;
+
+type Data = BTreeMap<String, Vec<u8>>;
+
+/// Returns an incompressible page.
+fn page(seed: u64, lsn: u64) -> Vec<u8> {
+    let mut page = vec![0; PAGE];
+    blake3::Hasher::new()
+        .update(&seed.to_le_bytes())
+        .finalize_xof()
+        .fill(&mut page);
+    page[..4].copy_from_slice(&((lsn >> 32) as u32).to_le_bytes());
+    page[4..8].copy_from_slice(&(lsn as u32).to_le_bytes());
+    page[10] = 0;
+    page
+}
+
+fn pages(seeds: std::ops::Range<u64>) -> Vec<u8> {
+    seeds
+        .map(|seed| page(seed, 8 + 8 * (seed % 1000)))
+        .collect::<Vec<_>>()
+        .concat()
+}
+
+fn data(count: u64) -> Data {
+    let mut control = vec![0; 512];
+    control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
+    Data::from([
+        ("backup_label".to_owned(), b"START\n".to_vec()),
+        (TABLE.to_owned(), pages(0..count)),
+        ("base/1/empty".to_owned(), Vec::new()),
+        ("global/pg_control".to_owned(), control),
+    ])
+}
+
+fn set_page(data: &mut Data, number: usize, page: &[u8]) {
+    data.get_mut(TABLE).expect("table")[number * PAGE..][..PAGE].copy_from_slice(page);
+}
+
+fn archive(data: &Data) -> Vec<u8> {
+    let manifest =
+        br#"{"Files": [], "WAL-Ranges": [{"Timeline": 1, "Start-LSN": "0/400028", "End-LSN": "0/400100"}]}"#;
+    let files = data.iter().map(|(path, content)| entry(path, b'0', content));
+    let end = [entry("backup_manifest", b'0', manifest), vec![0; 1024]];
+    files.chain(end).collect::<Vec<_>>().concat()
+}
+
+fn read_tree(root: &Path, directory: &Path, into: &mut Data) {
+    for path in fs::read_dir(directory)
+        .expect("directory")
+        .map(|it| it.expect("entry").path())
+    {
+        if path.is_dir() {
+            read_tree(root, &path, into);
+        } else if !path.ends_with("backup_manifest") {
+            let name = path.strip_prefix(root).expect("inside").display().to_string();
+            into.insert(name, fs::read(path).expect("file"));
+        }
+    }
+}
+
+struct Fixture {
+    directory: tempfile::TempDir,
+    repository: Repository,
+    line: IncarnationKey,
+}
+
+impl Fixture {
+    async fn new(compression: Codec, encrypted: bool) -> Fixture {
+        let directory = tempfile::tempdir().expect("directory");
+        let (path, key) = (directory.path().join("repository"), directory.path().join("key"));
+        fs::create_dir(&path).expect("repository");
+        fs::write(&key, "5a".repeat(32)).expect("key");
+        let config = RepositoryConfig {
+            compression,
+            compression_level: 1,
+            key_file: encrypted.then_some(key),
+            ..RepositoryConfig::directory("test", path)
+        };
+        Fixture {
+            repository: Repository::open_to_write(&config, None).await.expect("opens"),
+            line: IncarnationKey::new("demo", SYSTEM),
+            directory,
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: BlockReuse) -> BackupWriter {
+        let all = backups(&self.repository, &self.line).await.expect("lists");
+        let chain = parent.and_then(|parent| chain(&all, parent)).unwrap_or_default();
+        let facts = BackupIdentity {
+            id: id.to_owned(),
+            incarnation: self.line.clone(),
+            system_id: SYSTEM,
+            node: node.to_owned(),
+            from_standby: true,
+            server_version: 150_000,
+            segment_bytes: 1 << 20,
+            begun_ms: 1,
+            parent: parent.map(str::to_owned),
+        };
+        let reuse = BlockReuse {
+            chain: chain.into_iter().cloned().collect(),
+            checksums: reuse.checksums.or(Some(false)),
+            temp_dir: self.path(""),
+            ..reuse
+        };
+        let writer = BackupWriter::begin_with_reuse(std::slice::from_ref(&self.repository), facts, reuse);
+        writer.await.expect("begins")
+    }
+
+    async fn back_up(
+        &self,
+        id: &str,
+        node: &str,
+        parent: Option<&str>,
+        reuse: BlockReuse,
+        data: &Data,
+    ) -> BackupMetadata {
+        let mut writer = self.writer(id, node, parent, reuse).await;
+        // The pieces end in the middle of headers and blocks.
+        for piece in archive(data).chunks(70_001) {
+            writer.write(piece).await.expect("writes");
+        }
+        writer.finish(2).await.expect("finishes")
+    }
+
+    async fn back_up_with_defaults(&self, id: &str, parent: Option<&str>, data: &Data) -> BackupMetadata {
+        self.back_up(id, "n1", parent, BlockReuse::default(), data).await
+    }
+
+    async fn restore(
+        &self,
+        backup: &BackupMetadata,
+        name: &str,
+        delta: bool,
+        seed: Option<Seed>,
+    ) -> Result<(Data, RestoreStats), crate::Error> {
+        let into = &self.path(name);
+        fs::create_dir_all(into).expect("directory");
+        let destination = Destination {
+            data_dir: into,
+            mappings: &[],
+            delta,
+            seed,
+        };
+        let done = restore(&self.repository, backup, destination, |_| (), |_| Ok(())).await?;
+        let mut found = Data::new();
+        read_tree(into, into, &mut found);
+        Ok((found, done))
+    }
+
+    async fn assert_restores_to(&self, backup: &BackupMetadata, expected: &Data) {
+        let (found, _) = self
+            .restore(backup, "restored", false, None)
+            .await
+            .expect("restores");
+        assert!(found == *expected, "backup {} differs", backup.id);
+        fs::remove_dir_all(self.path("restored")).expect("removes");
+    }
+
+    fn object(&self, key: &str) -> PathBuf {
+        self.path("repository").join(key)
+    }
+
+    async fn damaged_backup_keys(&self) -> Vec<String> {
+        let verified = verify(&self.repository, &self.line, None, None, |_, _| ())
+            .await
+            .expect("verifies");
+        let findings = verified
+            .findings
+            .into_iter()
+            .filter(|finding| finding.key.contains("/backups/"));
+        findings.map(|finding| finding.key).collect()
+    }
+}
+
+#[tokio::test]
+async fn one_percent_of_changed_pages_stores_less_than_three_percent() {
+    let fixture = Fixture::new(Codec::Zstd, false).await;
+    let mut data = data(2500);
+    let full = fixture.back_up_with_defaults("full", None, &data).await;
+    assert_eq!((full.parts.len(), full.bytes), (2, archive(&data).len() as u64));
+    for number in (7..2500).step_by(100) {
+        set_page(&mut data, number, &page(9000 + number as u64, START + 8));
+    }
+    let next = fixture.back_up_with_defaults("next", Some("full"), &data).await;
+    assert_eq!(next.bytes, 25 * PAGE as u64);
+    assert!(100 * next.stored_bytes < 3 * full.stored_bytes);
+    fixture.assert_restores_to(&next, &data).await;
+    assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn every_backup_of_a_random_history_restores_exactly() {
+    let mut state = 1_u64;
+    let mut random = |below: u64| {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) % below
+    };
+    for (codec, encrypted) in [(Codec::Zstd, true), (Codec::Lz4, false), (Codec::None, true)] {
+        let fixture = Fixture::new(codec, encrypted).await;
+        let mut data = data(100);
+        let mut history = vec![(fixture.back_up_with_defaults("0", None, &data).await, data.clone())];
+        for step in 1..15 {
+            for _ in 0..4 {
+                let path = format!("base/1/{}", 100 + random(4));
+                let file = data.entry(path.clone()).or_default();
+                let at = random(file.len() as u64 + 1) as usize;
+                match random(5) {
+                    0 => drop(data.remove(&path)),
+                    1 => file.truncate(at),
+                    // Earlier content returns, at the same or another position.
+                    2 => *file = pages(random(2)..60),
+                    3 => file.extend(page(random(9), 8).iter().take(1 + random(9000) as usize)),
+                    _ => file.iter_mut().skip(at).take(3).for_each(|byte| *byte ^= 1),
+                }
+            }
+            let parent = (step - 1).to_string();
+            history.push((
+                fixture.back_up_with_defaults(&step.to_string(), Some(&parent), &data).await,
+                data.clone(),
+            ));
+        }
+        for (backup, expected) in &history {
+            fixture.assert_restores_to(backup, expected).await;
+            let (other, expected) = &history[random(15) as usize];
+            let (found, _) = fixture.restore(other, "delta", true, None).await.expect("restores");
+            assert!(found == *expected, "delta restore of {} differs", other.id);
+        }
+    }
+}
+
+#[tokio::test]
+async fn ignores_hint_bit_differences_only_when_safe() {
+    let fixture = Fixture::new(Codec::Zstd, false).await;
+    let mut stored = data(6);
+    set_page(&mut stored, 1, &page(1, START));
+    set_page(&mut stored, 2, &page(2, 0));
+    stored.insert(format!("{TABLE}_vm"), page(50, 16));
+    fixture.back_up_with_defaults("full", None, &stored).await;
+    let mut other = stored.clone();
+    for number in 0..4 {
+        other.get_mut(TABLE).expect("table")[number * PAGE + 100] ^= 1;
+    }
+    other.get_mut(TABLE).expect("table")[3 * PAGE + 10] = 4;
+    other.get_mut(&format!("{TABLE}_vm")).expect("map")[100] ^= 1;
+    let follows = |follows_chain, checksums| BlockReuse {
+        follows_chain,
+        checksums: Some(checksums),
+        ..BlockReuse::default()
+    };
+
+    // Page 1 may be torn, page 2 has no LSN, page 3 became all-visible, and the map changes without an LSN.
+    let next = fixture
+        .back_up("a", "n2", Some("full"), follows(true, false), &other)
+        .await;
+    let mut expected = other.clone();
+    set_page(&mut expected, 0, &stored[TABLE][..PAGE]);
+    fixture.assert_restores_to(&next, &expected).await;
+
+    let exact = [
+        ("b", "n1", follows(true, false)),
+        ("c", "n2", follows(false, false)),
+        ("d", "n2", follows(true, true)),
+    ];
+    for (id, node, reuse) in exact {
+        let next = fixture.back_up(id, node, Some("full"), reuse, &other).await;
+        fixture.assert_restores_to(&next, &other).await;
+    }
+}
+
+#[tokio::test]
+async fn a_released_server_increment_restores_with_a_warning_and_revives_no_truncated_pages() {
+    let directory = tempfile::tempdir().expect("directory");
+    let path = directory.path().join("repository");
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wal-summaries/repository");
+    let mut objects = Data::new();
+    read_tree(&fixture, &fixture, &mut objects);
+    for (key, content) in objects {
+        fs::create_dir_all(path.join(&key).parent().expect("a parent")).expect("creates");
+        fs::write(path.join(key), content).expect("writes");
+    }
+    let config = RepositoryConfig::directory("test", path);
+    let fixture = Fixture {
+        repository: Repository::open_to_write(&config, None).await.expect("opens"),
+        line: IncarnationKey::new("demo", SYSTEM),
+        directory,
+    };
+    let all = backups(&fixture.repository, &fixture.line).await.expect("lists");
+    let next = all
+        .iter()
+        .find(|entry| entry.id == "next")
+        .expect("exists")
+        .clone();
+    let verified = verify(&fixture.repository, &fixture.line, None, None, |_, _| ()).await;
+    let warning = crate::unreliable(&all, "next").expect("affected");
+    assert_eq!(warning.alternative, "short");
+    assert_eq!(verified.expect("verifies").warnings, [warning.to_string()]);
+
+    let mut expected = data(2);
+    expected
+        .get_mut(TABLE)
+        .expect("table")
+        .extend([vec![0; 2 * PAGE], page(99, 800)].concat());
+    fixture.assert_restores_to(&next, &expected).await;
+    let last = fixture.back_up_with_defaults("last", Some("next"), &expected).await;
+    assert_eq!(last.bytes, 6, "only the label differs");
+    fixture.assert_restores_to(&last, &expected).await;
+}
+
+#[tokio::test]
+async fn delta_and_seeded_restores_read_only_changed_frames() {
+    for encrypted in [false, true] {
+        let fixture = Fixture::new(Codec::Zstd, encrypted).await;
+        let expected = data(400);
+        let full = fixture.back_up_with_defaults("full", None, &expected).await;
+        fixture.restore(&full, "old", false, None).await.expect("restores");
+        // Any read of the middle of the part now fails.
+        let part = fixture.object(&fixture.line.part("full", 0));
+        let mut object = fs::read(&part).expect("part");
+        object[100 * PAGE..300 * PAGE].fill(0);
+        fs::write(&part, object).expect("part");
+        assert!(fixture.restore(&full, "new", false, None).await.is_err());
+        let mut table = expected[TABLE].clone();
+        table[5 * PAGE + 9] ^= 1;
+        table.truncate(398 * PAGE + 17);
+        fs::write(fixture.path("old").join(TABLE), table).expect("table");
+        fs::write(fixture.path("old").join("base/1/extra"), "x").expect("file");
+
+        let seed = Seed {
+            data_dir: fixture.path("old"),
+            suffix: String::new(),
+        };
+        for (name, delta, seed) in [("seeded", false, Some(seed)), ("old", true, None)] {
+            let (found, done) = fixture.restore(&full, name, delta, seed).await.expect("restores");
+            assert!(found == expected, "{name} differs");
+            assert!(
+                (397 * PAGE as u64..398 * PAGE as u64).contains(&done.kept_bytes),
+                "{done:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_restore_continues() {
+    let fixture = Fixture::new(Codec::None, false).await;
+    let expected = data(2500);
+    let full = fixture.back_up_with_defaults("full", None, &expected).await;
+    let (part, moved) = (fixture.object(&fixture.line.part("full", 1)), fixture.path("away"));
+    let into = &fixture.path("data");
+    fs::create_dir(into).expect("directory");
+    let destination = Destination {
+        data_dir: into,
+        mappings: &[],
+        delta: false,
+        seed: None,
+    };
+    let failed = restore(
+        &fixture.repository,
+        &full,
+        destination,
+        |_| (),
+        |_| Err("killed".to_owned()),
+    )
+    .await;
+    assert!(failed.is_err() && crate::is_interrupted(into));
+    fs::rename(&part, &moved).expect("moves");
+    let (found, _) = fixture
+        .restore(&full, "data", false, None)
+        .await
+        .expect("needs no part");
+    assert!(found == expected && !crate::is_interrupted(into));
+    assert!(
+        fixture.restore(&full, "data", false, None).await.is_err(),
+        "a finished restore is not overwritten"
+    );
+}
+
+#[tokio::test]
+async fn an_interrupted_backup_continues_with_current_content() {
+    let fixture = Fixture::new(Codec::None, true).await;
+    let mut data = data(6500);
+    let mut writer = fixture.writer("first", "n1", None, BlockReuse::default()).await;
+    writer
+        .write(&archive(&data)[..6400 * PAGE])
+        .await
+        .expect("writes");
+    while !(0..3).all(|number| fixture.object(&fixture.line.index("first", number)).exists()) {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    drop(writer);
+    fs::remove_file(fixture.object(&fixture.line.index("first", 1))).expect("removes");
+    set_page(&mut data, 3, &page(7777, 8));
+    data.get_mut(TABLE).expect("table").truncate(6000 * PAGE);
+
+    // A leftover that cannot be resumed, with an ID that sorts last.
+    let leftover = fixture.object(&fixture.line.part("later", 0));
+    fs::create_dir_all(leftover.parent().expect("a parent")).expect("creates");
+    fs::write(&leftover, "").expect("writes");
+    let repositories = std::slice::from_ref(&fixture.repository);
+    let found = find_interrupted(repositories, &fixture.line, 0).await.expect("lists");
+    assert_eq!(
+        find_interrupted(repositories, &fixture.line, i64::MAX)
+            .await
+            .expect("lists"),
+        None,
+        "too old"
+    );
+    fs::remove_file(leftover).expect("removes");
+    let reuse = BlockReuse {
+        interrupted: found,
+        ..BlockReuse::default()
+    };
+    let resumed = fixture.back_up("first", "n2", None, reuse, &data).await;
+    let added: u64 = resumed.parts[3..].iter().map(|part| part.bytes).sum();
+    assert!(
+        !resumed.parts[1].exists() && added < 2052 * PAGE as u64,
+        "{added}"
+    );
+    fixture.assert_restores_to(&resumed, &data).await;
+    assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
+    assert_eq!(
+        find_interrupted(repositories, &fixture.line, 0).await.expect("lists"),
+        None
+    );
+
+    let copy = Fixture::new(Codec::Zstd, false).await;
+    crate::copy(&fixture.repository, &copy.repository, &fixture.line, |_, _| ())
+        .await
+        .expect("copies");
+    let next = copy.back_up_with_defaults("next", Some("first"), &data).await;
+    assert_eq!(next.bytes, 0);
+    copy.assert_restores_to(&next, &data).await;
+}
+
+#[tokio::test]
+async fn lost_index_is_reported_but_full_backup_restores() {
+    let fixture = Fixture::new(Codec::Zstd, false).await;
+    let mut data = data(20);
+    let full = fixture.back_up_with_defaults("full", None, &data).await;
+    let before = data.clone();
+    set_page(&mut data, 3, &page(7777, 8));
+    let next = fixture.back_up_with_defaults("next", Some("full"), &data).await;
+    let key = fixture.line.index("full", 0);
+    fs::write(fixture.object(&key), "damaged").expect("index");
+    assert_eq!(fixture.damaged_backup_keys().await, [key]);
+    fixture.assert_restores_to(&full, &before).await;
+    assert!(fixture.restore(&next, "next", false, None).await.is_err());
+    assert!(!fixture.path("next/global/pg_control").exists());
+}
+
+#[tokio::test]
+async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
+    let fixture = Fixture::new(Codec::Zstd, true).await;
+    let mut valid = data(20);
+    valid.insert("global/pg_control".to_owned(), control_file(1800, 292));
+    let mut torn = valid.clone();
+    torn.get_mut("global/pg_control").expect("control file")[40] ^= 1;
+    for (id, parent) in [("full", None), ("next", Some("full"))] {
+        let mut writer = fixture.writer(id, "n1", parent, BlockReuse::default()).await;
+        for piece in archive(&torn).chunks(101) {
+            writer.write(piece).await.expect("writes");
+        }
+        assert_eq!(writer.check_control_file(), ControlCheck::Torn);
+        let reuse = BlockReuse {
+            interrupted: Some(writer.interrupt().await.expect("stores")),
+            ..BlockReuse::default()
+        };
+        let mut writer = fixture.writer(id, "n1", parent, reuse).await;
+        writer.write(&archive(&valid)).await.expect("writes");
+        assert_eq!(writer.check_control_file(), ControlCheck::Valid);
+        let backup = writer.finish(2).await.expect("finishes");
+        fixture.assert_restores_to(&backup, &valid).await;
+    }
+    assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
+
+    // Earlier releases stored the file unchecked.
+    fixture.back_up_with_defaults("old-full", None, &torn).await;
+    fixture.back_up_with_defaults("old-next", Some("full"), &torn).await;
+    assert_eq!(
+        fixture.damaged_backup_keys().await,
+        ["old-full", "old-next"].map(|id| fixture.line.backup(id))
+    );
+}

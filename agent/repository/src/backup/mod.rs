@@ -1,0 +1,463 @@
+//! Writes a base backup. The server's tar archive is split into parts, which are uploaded to all repositories
+//! concurrently, in bounded memory.
+
+pub(super) mod backup_metadata;
+pub(super) mod blocks;
+pub(super) mod control_file;
+pub(super) mod drill_results;
+pub(super) mod finish_backup;
+pub(super) mod incremental;
+pub(super) mod part_reader;
+pub(super) mod tar;
+pub(super) mod unreliable;
+pub(super) mod uploads;
+
+use crate::backup::blocks::{BlockMap, InterruptedBackup, MANIFEST, Mode, Splitter};
+use crate::backup::backup_metadata::{BlockIndexInfo, BackupMetadata, combined_hash};
+use crate::backup::control_file::ControlCheck;
+use crate::format::envelope::{CONTENT_MAX, Kind, hash};
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::restore::delta_restore::CONTROL_FILE;
+use crate::repository::Repository;
+use crate::store::WRITE_MAX;
+use crate::restore::tablespaces;
+use crate::backup::tar::{Entry, EntryKind, Visitor, TarParser};
+use crate::backup::uploads::{UploadTargets, Uploads, retry_during_outage};
+use agent_core::pg::{Lsn, SystemId, TimelineId};
+use agent_core::units::Size;
+use futures::future::OptionFuture;
+use serde::Deserialize;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The metadata of a backup that is known before its first byte is received.
+#[derive(Debug, Clone)]
+pub struct BackupIdentity {
+    pub id: String,
+    pub incarnation: IncarnationKey,
+    pub system_id: SystemId,
+    pub node: String,
+    pub from_standby: bool,
+    pub server_version: u32,
+    pub segment_bytes: u64,
+    pub begun_ms: i64,
+    /// The ID of the parent, if this is an incremental backup.
+    pub parent: Option<String>,
+}
+
+/// The progress of a running backup.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Progress {
+    /// Bytes of the archive that are durable in every repository.
+    pub bytes: u64,
+    /// Their stored size in the first repository.
+    pub stored_bytes: u64,
+}
+
+/// The stored blocks that a backup builds on.
+#[derive(Debug, Clone, Default)]
+pub struct BlockReuse {
+    /// The parent with its ancestors, oldest first. They must have block indexes.
+    pub chain: Vec<BackupMetadata>,
+    /// This backup's ID must be that one's.
+    pub interrupted: Option<InterruptedBackup>,
+    /// The chain is in this server's timeline history, and this backup ends after all of it. A page that another node
+    /// stored with the same LSN then differs only in hint bits that are valid here too.
+    pub follows_chain: bool,
+    /// Whether the server has data checksums.
+    pub checksums: Option<bool>,
+    /// A directory with free space for 0.3% of the database.
+    pub temp_dir: PathBuf,
+}
+
+/// Receives the server's tar archive and stores it as a backup.
+pub struct BackupWriter {
+    identity: BackupIdentity,
+    stores: UploadTargets,
+    uploads: Uploads,
+    walker: TarParser,
+    visitors: ArchiveVisitors,
+    /// `None` if the parent's block indexes are not known, so that this backup's would be incomplete.
+    blocks: Option<BlockIndexInfo>,
+    bytes: u64,
+    damaged_pages: bool,
+}
+
+impl BackupWriter {
+    /// Begins a backup that stores the server's archive unchanged.
+    ///
+    /// # Errors
+    /// Fails if a data key cannot be written.
+    pub async fn begin(repositories: &[Repository], identity: BackupIdentity) -> Result<BackupWriter, Error> {
+        BackupWriter::begin_with_reuse(repositories, identity, BlockReuse::default()).await
+    }
+
+    /// Begins a backup that stores only the blocks that `reuse` does not have.
+    ///
+    /// # Errors
+    /// A data key cannot be written, or a block index cannot be read.
+    pub async fn begin_with_reuse(
+        repositories: &[Repository],
+        identity: BackupIdentity,
+        reuse: BlockReuse,
+    ) -> Result<BackupWriter, Error> {
+        let is_indexed = reuse.chain.last().map(|parent| &parent.id) == identity.parent.as_ref()
+            && reuse.chain.iter().all(|entry| entry.blocks.is_some());
+        let mode = match (repositories.first(), reuse.chain.last()) {
+            (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
+                // pg_checksums rewrites pages without changing their LSNs.
+                let trusts_lsns = |entry: &BackupMetadata| {
+                    let checksums = entry.blocks.as_ref().and_then(|blocks| blocks.checksums);
+                    reuse.follows_chain
+                        && entry.node != identity.node
+                        && checksums.is_some()
+                        && checksums == reuse.checksums
+                };
+                let (chain, interrupted) = (&reuse.chain, reuse.interrupted.as_ref());
+                let map = BlockMap::load(
+                    repository,
+                    &identity.incarnation,
+                    chain,
+                    interrupted,
+                    trusts_lsns,
+                    &reuse.temp_dir,
+                );
+                Mode::Changes(map.await?)
+            }
+            _ => Mode::Archive,
+        };
+        let mut encrypting = Vec::new();
+        for repository in repositories {
+            encrypting.push(repository.with_new_data_key(&identity.incarnation, &identity.id).await?);
+        }
+        let (parts, stored_bytes) = reuse
+            .interrupted
+            .map(|it| (it.parts, it.stored_bytes))
+            .unwrap_or_default();
+        let splitter = Splitter::new(mode);
+        Ok(BackupWriter {
+            stores: UploadTargets {
+                repositories: Arc::new(encrypting),
+                incarnation: identity.incarnation.clone(),
+                id: identity.id.clone(),
+                outage_timeout: Duration::ZERO,
+            },
+            identity,
+            blocks: is_indexed.then(|| BlockIndexInfo {
+                files_hash: String::new(),
+                packed: splitter.is_packed(),
+                source_bytes: 0,
+                resumed_parts: parts.len(),
+                checksums: reuse.checksums,
+            }),
+            uploads: Uploads::new(parts, stored_bytes),
+            walker: TarParser::default(),
+            visitors: ArchiveVisitors {
+                splitter,
+                manifest: ManifestCollector::default(),
+                control_file: Vec::new(),
+            },
+            bytes: 0,
+            damaged_pages: false,
+        })
+    }
+
+    /// Repeats each write for up to `outage` while an object store is unavailable. The server waits meanwhile.
+    pub fn tolerate_outages(&mut self, outage: Duration) {
+        self.stores.outage_timeout = outage;
+    }
+
+    /// Records in the backup metadata that the server has found incorrect page checksums.
+    pub fn mark_damaged(&mut self) {
+        self.damaged_pages = true;
+    }
+
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        Progress {
+            bytes: self.uploads.parts.iter().map(|part| part.bytes).sum(),
+            stored_bytes: self.uploads.stored_bytes,
+        }
+    }
+
+    /// Appends bytes of the archive. Waits while too many uploads are in progress.
+    ///
+    /// # Errors
+    /// Fails if a part cannot be written or the input is not a valid tar archive.
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.bytes += bytes.len() as u64;
+        for piece in bytes.chunks(WRITE_MAX) {
+            let result = self.walker.feed(piece, &mut self.visitors);
+            result.map_err(|why| self.stores.refused(why))?;
+            self.upload_finished_parts().await?;
+        }
+        Ok(())
+    }
+
+    async fn upload_finished_parts(&mut self) -> Result<(), Error> {
+        let splitter = &mut self.visitors.splitter;
+        while let Some(cut) = splitter.finished.pop_front() {
+            splitter.spare_buffers.extend(self.uploads.send(&self.stores, cut).await?);
+        }
+        Ok(())
+    }
+
+    /// Checks the control file that the archive contained.
+    #[must_use]
+    pub fn check_control_file(&self) -> ControlCheck {
+        ControlCheck::of(&self.visitors.control_file)
+    }
+
+    /// Stores the remaining parts without finishing the backup, so that another attempt can reuse them.
+    ///
+    /// # Errors
+    /// A part could not be written.
+    pub async fn interrupt(mut self) -> Result<InterruptedBackup, Error> {
+        self.flush().await?;
+        Ok(InterruptedBackup {
+            id: self.identity.id,
+            parts: std::mem::take(&mut self.uploads.parts),
+            stored_bytes: self.uploads.stored_bytes,
+        })
+    }
+
+    async fn flush(&mut self) -> Result<(), Error> {
+        self.visitors.splitter.finish_part();
+        self.upload_finished_parts().await?;
+        self.visitors.splitter.spare_buffers.clear();
+        self.uploads.wait_for_all(&self.stores).await
+    }
+
+    /// Waits until the whole archive is durable, then writes the backup metadata. The backup is complete only once its
+    /// WAL is archived too; see [`BackupMetadata::missing_wal`].
+    ///
+    /// # Errors
+    /// Fails if a part or the metadata cannot be written, or the archive is truncated. The parts already written
+    /// remain, without metadata.
+    pub async fn finish(mut self, ended_ms: i64) -> Result<BackupMetadata, Error> {
+        self.walker.finish().map_err(|why| self.stores.refused(why))?;
+        self.flush().await?;
+        let range = self.visitors.manifest.range();
+        let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
+        let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
+        let manifest = std::mem::take(&mut self.visitors.manifest.manifest);
+        let list = std::mem::take(&mut self.visitors.splitter.list);
+        let list_name = format!("{id}/files");
+        let files = OptionFuture::from(
+            self.blocks
+                .as_ref()
+                .map(|_| self.stores.put(incarnation.files(id), &list_name, list)),
+        );
+        let (manifest, files_hash) = tokio::join!(self.stores.put(incarnation.manifest(id), id, manifest), files);
+        manifest?;
+        let blocks = self.blocks.clone().zip(files_hash.transpose()?);
+        let Progress { bytes, stored_bytes } = self.progress();
+        let parts = std::mem::take(&mut self.uploads.parts);
+        let entry = BackupMetadata {
+            id: id.clone(),
+            cluster: incarnation.cluster().to_owned(),
+            incarnation: incarnation.incarnation().to_owned(),
+            system_id: self.identity.system_id,
+            node: self.identity.node.clone(),
+            from_standby: self.identity.from_standby,
+            server_version: self.identity.server_version,
+            segment_bytes: self.identity.segment_bytes,
+            timeline: range.timeline,
+            start: range.start,
+            stop: range.stop,
+            begun_ms: self.identity.begun_ms,
+            ended_ms,
+            hash: combined_hash(&parts),
+            parts,
+            bytes,
+            stored_bytes,
+            manifest_hash,
+            parent: self.identity.parent.clone(),
+            tablespaces: self.visitors.manifest.tablespaces.all(),
+            damaged_pages: self.damaged_pages,
+            blocks: blocks.map(|(blocks, files_hash)| BlockIndexInfo {
+                files_hash,
+                source_bytes: self.bytes,
+                ..blocks
+            }),
+        };
+        let json =
+            serde_json::to_vec_pretty(&entry).map_err(|error| self.stores.refused(error.to_string()))?;
+        for repository in self.stores.repositories.iter() {
+            let key = incarnation.backup(id);
+            let create = || repository.create_unique(key.clone(), Kind::Backup, id, json.clone(), hash(&json));
+            retry_during_outage(repository, self.stores.outage_timeout, create).await?;
+            if let Some(lost) = self.check_concurrent_deletion(repository, &entry).await? {
+                repository.delete(&key).await?;
+                return Err(self.stores.refused(lost));
+            }
+        }
+        Ok(entry)
+    }
+
+    /// Returns an error message if retention has begun to delete this backup or its parent. Retention creates its
+    /// marker before it checks for this backup's metadata, and removes the marker only after the deletion. So at least
+    /// one of the two sees the other.
+    async fn check_concurrent_deletion(
+        &self,
+        repository: &Repository,
+        entry: &BackupMetadata,
+    ) -> Result<Option<String>, Error> {
+        let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
+        let is_being_deleted = repository.exists(&incarnation.deletion_marker(id)).await?;
+        let first = entry.parts.iter().position(|part| part.exists());
+        if is_being_deleted || (first.is_some() && !repository.exists(&incarnation.part(id, first.unwrap_or(0))).await?) {
+            return Ok(Some(
+                "the backup ran for so long that retention deleted it as abandoned".to_owned(),
+            ));
+        }
+        if let Some(parent) = &self.identity.parent {
+            let is_being_deleted = repository.exists(&incarnation.deletion_marker(parent)).await?;
+            if is_being_deleted || !repository.exists(&incarnation.backup(parent)).await? {
+                return Ok(Some(format!(
+                    "parent backup \"{parent}\" was deleted during this incremental backup; take a full \
+                     backup"
+                )));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Passes the server's archive to both the splitter and the manifest collector.
+struct ArchiveVisitors {
+    splitter: Splitter,
+    manifest: ManifestCollector,
+    control_file: Vec<u8>,
+}
+
+impl Visitor for ArchiveVisitors {
+    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+        self.manifest.begin(entry)?;
+        self.splitter.begin(entry)
+    }
+
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
+        if entry.path == CONTROL_FILE {
+            self.control_file.extend_from_slice(piece);
+        }
+        self.manifest.content(entry, piece)?;
+        self.splitter.content(entry, piece)
+    }
+
+    fn end(&mut self, entry: &Entry) -> Result<(), String> {
+        self.splitter.end(entry)
+    }
+
+    fn framing(&mut self, bytes: &[u8]) {
+        self.splitter.framing(bytes);
+    }
+}
+
+/// Collects the backup manifest and the list of tablespaces from the archive.
+#[derive(Debug, Default)]
+struct ManifestCollector {
+    manifest: Vec<u8>,
+    tablespaces: tablespaces::TablespaceCollector,
+}
+
+impl Visitor for ManifestCollector {
+    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+        match &entry.kind {
+            EntryKind::Link(to) => self.tablespaces.record_link(&entry.path, to),
+            EntryKind::File | EntryKind::Directory => {
+                self.tablespaces.record_file(&entry.path, entry.bytes);
+                Ok(())
+            }
+        }
+    }
+
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
+        if entry.path == MANIFEST {
+            if self.manifest.len() + piece.len() > CONTENT_MAX {
+                // The manifest is stored as one object. PostgreSQL writes about 170 bytes per file.
+                return Err(format!(
+                    "backup manifest exceeds {}: the server has too many files (tables, partitions, indexes)",
+                    Size(CONTENT_MAX as u64)
+                ));
+            }
+            self.manifest.extend_from_slice(piece);
+        }
+        Ok(())
+    }
+
+    fn end(&mut self, _: &Entry) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct WalRange {
+    timeline: TimelineId,
+    start: Lsn,
+    stop: Lsn,
+}
+
+impl ManifestCollector {
+    /// Returns the WAL range that the backup needs according to the manifest, and the manifest's hash.
+    fn range(&self) -> Result<(WalRange, String), String> {
+        #[derive(Deserialize)]
+        struct Manifest {
+            #[serde(rename = "WAL-Ranges")]
+            ranges: Vec<Range>,
+        }
+        #[derive(Deserialize)]
+        struct Range {
+            #[serde(rename = "Timeline")]
+            timeline: u32,
+            #[serde(rename = "Start-LSN")]
+            start: Lsn,
+            #[serde(rename = "End-LSN")]
+            end: Lsn,
+        }
+        if self.manifest.is_empty() {
+            return Err("tar archive has no backup_manifest: PostgreSQL 13 or later is required".to_owned());
+        }
+        let manifest: Manifest = serde_json::from_slice(&self.manifest)
+            .map_err(|error| format!("could not parse backup_manifest: {error}"))?;
+        let newest = manifest.ranges.iter().max_by_key(|range| range.timeline);
+        let oldest = manifest.ranges.iter().min_by_key(|range| range.timeline);
+        let (Some(newest), Some(oldest)) = (newest, oldest) else {
+            return Err("backup_manifest contains no WAL range".to_owned());
+        };
+        let range = WalRange {
+            timeline: TimelineId(newest.timeline),
+            start: oldest.start,
+            stop: newest.end,
+        };
+        Ok((range, hash(&self.manifest)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_wal_range_from_manifest() {
+        let text = br#"{ "PostgreSQL-Backup-Manifest-Version": 1, "Files": [],
+            "WAL-Ranges": [
+              { "Timeline": 2, "Start-LSN": "0/4000000", "End-LSN": "0/5000100" },
+              { "Timeline": 1, "Start-LSN": "0/3000028", "End-LSN": "0/4000000" } ],
+            "Manifest-Checksum": "x"}"#;
+        let collector = ManifestCollector {
+            manifest: text.to_vec(),
+            ..ManifestCollector::default()
+        };
+        let (range, _) = collector.range().expect("is read");
+        let expected = WalRange {
+            timeline: TimelineId(2),
+            start: Lsn(0x300_0028),
+            stop: Lsn(0x500_0100),
+        };
+        assert_eq!(range, expected);
+        assert!(ManifestCollector::default().range().is_err());
+    }
+}

@@ -1,0 +1,203 @@
+//! Reads ranges of a backup part, without fetching or decompressing the frames that they do not touch.
+//!
+//! The content is not checked against the object's hash. The caller checks each block against the part's index.
+
+use crate::backup::backup_metadata::Part;
+use crate::format::cipher::{self, Secret};
+use crate::format::codec::{Codec, FRAME_BYTES};
+use crate::format::envelope::{self, HEADER_MAX, Header};
+use crate::error::Error;
+use crate::repository::Repository;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::ops::Range;
+
+/// The number of ranges of one part that are requested concurrently.
+const CONCURRENCY: usize = 8;
+
+/// The fetched bytes of a part, still compressed and encrypted.
+pub(crate) struct FetchedPart {
+    header: Header,
+    header_line: Bytes,
+    key: Option<Secret>,
+    /// The fetched ranges, each with its offset in the payload.
+    pieces: Vec<(u64, Bytes)>,
+}
+
+/// Fetches the frames that contain `ranges`, which are in ascending order. If that is most of them, it fetches all.
+pub(crate) async fn fetch(
+    repository: &Repository,
+    key: &str,
+    part: &Part,
+    ranges: &[Range<u64>],
+) -> Result<FetchedPart, Error> {
+    let frames = merged(ranges.iter().map(frames_of));
+    let count: u64 = frames.iter().map(|frames| frames.end - frames.start).sum();
+    let fetch_all = 2 * count > part.bytes.div_ceil(FRAME_BYTES as u64);
+    let object = match fetch_all {
+        true => repository.store.get(key).await?,
+        false => (repository.store.read_head(key, HEADER_MAX as u64).await?).map(|(bytes, _)| bytes),
+    };
+    let Some(object) = object else {
+        return Err(repository.missing_error(key).await);
+    };
+    let (header, start) = envelope::header(&object).map_err(|why| repository.damaged(key, why))?;
+    if header.hash != part.hash {
+        return Err(repository.damaged(key, "part does not match the backup metadata"));
+    }
+    let pieces = if fetch_all {
+        vec![(0, object.slice(start..))]
+    } else {
+        let reads = stored_ranges(&header, &frames)
+            .into_iter()
+            .map(|range| async move {
+                let in_object = start as u64 + range.start..start as u64 + range.end;
+                match repository.store.range(key, in_object).await? {
+                    Some(bytes) => Ok((range.start, bytes)),
+                    None => Err(repository.missing_error(key).await),
+                }
+            });
+        let reads: Vec<_> = reads.collect();
+        stream::iter(reads).buffered(CONCURRENCY).try_collect().await?
+    };
+    let data_key = match &header.cipher {
+        Some(cipher) => Some(repository.data_key(key, &cipher.key).await?),
+        None => None,
+    };
+    Ok(FetchedPart {
+        header,
+        header_line: object.slice(..start),
+        key: data_key,
+        pieces,
+    })
+}
+
+fn frames_of(range: &Range<u64>) -> Range<u64> {
+    range.start / FRAME_BYTES as u64..range.end.div_ceil(FRAME_BYTES as u64)
+}
+
+fn merged(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    let mut all: Vec<Range<u64>> = Vec::new();
+    for range in ranges {
+        match all.last_mut() {
+            Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
+            _ => all.push(range),
+        }
+    }
+    all
+}
+
+/// Returns the offset of each frame in the compressed content, and the end of the last. Returns `None` if the content
+/// has no frames.
+fn frame_offsets(header: &Header) -> Option<Vec<u64>> {
+    let count = header.bytes.div_ceil(FRAME_BYTES as u64);
+    match header.codec {
+        Codec::None => Some(
+            (0..=count)
+                .map(|frame| (frame * FRAME_BYTES as u64).min(header.bytes))
+                .collect(),
+        ),
+        Codec::Zstd if header.frames.len() as u64 == count => {
+            let ends = header.frames.iter().scan(0, |end, length| {
+                *end += u64::from(*length);
+                Some(*end)
+            });
+            Some(std::iter::once(0).chain(ends).collect())
+        }
+        Codec::Zstd | Codec::Lz4 => None,
+    }
+}
+
+fn stored_ranges(header: &Header, frames: &[Range<u64>]) -> Vec<Range<u64>> {
+    let Some(offsets) = frame_offsets(header) else {
+        return std::iter::once(0..header.stored).collect();
+    };
+    let at = |frame: u64| offsets[(frame as usize).min(offsets.len() - 1)];
+    let compressed = frames.iter().map(|frames| at(frames.start)..at(frames.end));
+    merged(compressed.map(|range| match header.cipher {
+        Some(_) => cipher::sealed_range(range, header.stored),
+        None => range,
+    }))
+}
+
+impl FetchedPart {
+    /// Decrypts the fetched ranges. An error describes damage in the part.
+    pub(crate) fn open(self) -> Result<PartReader, String> {
+        let FetchedPart {
+            header,
+            header_line,
+            key,
+            mut pieces,
+        } = self;
+        if let (Some(cipher), Some(key)) = (&header.cipher, &key) {
+            for piece in &mut pieces {
+                let opened =
+                    cipher::open_range(key, &cipher.salt, &header_line, piece.0, &piece.1, header.stored);
+                let (start, plain) = opened.ok_or("could not decrypt object")?;
+                *piece = (start, plain.into());
+            }
+        }
+        let offsets = frame_offsets(&header);
+        let mut content = Vec::new();
+        if let (None, Some((_, payload))) = (&offsets, pieces.first()) {
+            content = header
+                .codec
+                .decompress(payload, header.bytes as usize)
+                .map_err(decompression_error)?;
+        }
+        Ok(PartReader {
+            header,
+            pieces,
+            offsets,
+            start: 0,
+            content,
+        })
+    }
+}
+
+pub(crate) struct PartReader {
+    header: Header,
+    /// The decrypted ranges, each with its offset in the compressed content.
+    pieces: Vec<(u64, Bytes)>,
+    offsets: Option<Vec<u64>>,
+    /// The position of `content` in the part.
+    start: u64,
+    /// Consecutive frames, or everything if the part has no frames.
+    content: Vec<u8>,
+}
+
+impl PartReader {
+    /// Returns the content of `range`, which must be within a fetched range. An error describes damage in the part.
+    pub(crate) fn read(&mut self, range: Range<u64>) -> Result<&[u8], String> {
+        let truncated = || "object is truncated".to_owned();
+        if let Some(offsets) = &self.offsets {
+            let frames = frames_of(&range);
+            let start = frames.start * FRAME_BYTES as u64;
+            let unneeded = start
+                .checked_sub(self.start)
+                .map_or(usize::MAX, |bytes| bytes as usize);
+            self.content.drain(..unneeded.min(self.content.len()));
+            self.start = start;
+            for frame in frames.start as usize + self.content.len().div_ceil(FRAME_BYTES)..frames.end as usize {
+                let (from, to) = offsets
+                    .get(frame)
+                    .zip(offsets.get(frame + 1))
+                    .ok_or_else(truncated)?;
+                let mut pieces = self.pieces.iter();
+                let stored = pieces
+                    .find_map(|(at, bytes)| bytes.get(from.checked_sub(*at)? as usize..(to - at) as usize));
+                let bytes = (self.header.bytes as usize - frame * FRAME_BYTES).min(FRAME_BYTES);
+                let codec = self.header.codec;
+                codec
+                    .append_frame(stored.ok_or_else(truncated)?, bytes, &mut self.content)
+                    .map_err(decompression_error)?;
+            }
+        }
+        let within = (range.start - self.start) as usize..(range.end - self.start) as usize;
+        self.content.get(within).ok_or_else(truncated)
+    }
+}
+
+fn decompression_error(error: std::io::Error) -> String {
+    format!("could not decompress object: {error}")
+}

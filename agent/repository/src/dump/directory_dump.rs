@@ -1,0 +1,236 @@
+//! Stores a dump in `pg_dump`'s directory format, which supports parallel dump and restore, as one tar archive.
+
+use crate::dump::{Dump, DumpWriter, read_dump};
+use crate::error::Error;
+use crate::repository::Repository;
+use crate::backup::tar::{Entry, EntryKind, Visitor, TarParser};
+use std::fs::{self, File, OpenOptions};
+use std::io::{Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// The size of the read buffer.
+const READ_BYTES: usize = 256 << 10;
+const TAR_BLOCK: u64 = 512;
+
+/// Writes the files in `dir` to a dump. Calls `progress` with the number of bytes written so far.
+///
+/// # Errors
+/// Fails if a file cannot be read or is not one that `pg_dump` creates, or if a part cannot be written.
+pub async fn write_directory_dump(
+    dir: &Path,
+    writer: &mut DumpWriter,
+    mut progress: impl FnMut(u64),
+) -> Result<(), Error> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).map_err(Error::file("read", dir))? {
+        paths.push(entry.map_err(Error::file("read", dir))?.path());
+    }
+    paths.sort();
+    let (mut buffer, mut done) = (vec![0; READ_BYTES], 0);
+    for path in paths {
+        let mut file = os_account::open(&path).map_err(Error::file("open", &path))?;
+        let metadata = file.metadata().map_err(Error::file("read", &path))?;
+        let name = path
+            .file_name()
+            .and_then(|name| name.to_str())
+            .unwrap_or_default();
+        if !metadata.is_file() || name.is_empty() || name.len() >= 100 {
+            return Err(Error::Refused {
+                name: path.display().to_string(),
+                why: "unexpected file in a directory-format dump".to_owned(),
+            });
+        }
+        writer.write(&tar_header(name, metadata.len())).await?;
+        let mut remaining = metadata.len();
+        while remaining > 0 {
+            let length = file.read(&mut buffer).map_err(Error::file("read", &path))?;
+            if length == 0 || length as u64 > remaining {
+                return Err(Error::Refused {
+                    name: path.display().to_string(),
+                    why: "file changed while being read".to_owned(),
+                });
+            }
+            writer.write(&buffer[..length]).await?;
+            remaining -= length as u64;
+            done += length as u64;
+            progress(done);
+        }
+        let padding = metadata.len().next_multiple_of(TAR_BLOCK) - metadata.len();
+        writer.write(&[0; TAR_BLOCK as usize][..padding as usize]).await?;
+    }
+    writer.write(&[0; 2 * TAR_BLOCK as usize]).await
+}
+
+/// Extracts a directory-format dump into the empty directory `into`. Each part is verified before it is used.
+///
+/// # Errors
+/// Fails if a part is missing or damaged, the content is not a valid tar archive, or a file cannot be written.
+pub async fn extract_directory_dump(repository: &Repository, dump: &Dump, into: &Path) -> Result<(), Error> {
+    let (mut walker, mut files) = (TarParser::default(), FileExtractor::new(into));
+    read_dump(repository, dump, |bytes| {
+        walker.feed(bytes, &mut files).map_err(std::io::Error::other)
+    })
+    .await?;
+    walker.finish().map_err(|why| Error::Refused {
+        name: format!("dump \"{}\"", dump.id),
+        why,
+    })
+}
+
+struct FileExtractor {
+    into: PathBuf,
+    file: Option<File>,
+}
+
+impl FileExtractor {
+    fn new(into: &Path) -> FileExtractor {
+        FileExtractor {
+            into: into.to_owned(),
+            file: None,
+        }
+    }
+}
+
+impl Visitor for FileExtractor {
+    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+        if entry.kind != EntryKind::File || entry.path.contains('/') {
+            return Err(format!("unexpected entry \"{}\" in dump", entry.path));
+        }
+        let path = self.into.join(&entry.path);
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path);
+        self.file = Some(file.map_err(|error| format!("{}: {error}", path.display()))?);
+        Ok(())
+    }
+
+    fn content(&mut self, entry: &Entry, buffer: &[u8]) -> Result<(), String> {
+        match &mut self.file {
+            Some(file) => file
+                .write_all(buffer)
+                .map_err(|error| format!("{}: {error}", entry.path)),
+            None => Err(format!("file \"{}\" is not open", entry.path)),
+        }
+    }
+
+    fn end(&mut self, _: &Entry) -> Result<(), String> {
+        self.file = None;
+        Ok(())
+    }
+}
+
+/// Builds the tar header of a regular file.
+fn tar_header(name: &str, bytes: u64) -> [u8; TAR_BLOCK as usize] {
+    let mut header = [0; TAR_BLOCK as usize];
+    let mut put = |at: usize, text: &[u8]| header[at..at + text.len()].copy_from_slice(text);
+    put(0, name.as_bytes());
+    put(100, b"0000600\0");
+    put(108, b"0000000\0");
+    put(116, b"0000000\0");
+    let octal = format!("{bytes:011o}\0");
+    if octal.len() == 12 {
+        put(124, octal.as_bytes());
+    } else {
+        // Sizes from 8 GiB up use the binary encoding, which the highest bit marks.
+        put(124, &[0x80, 0, 0, 0]);
+        put(128, &bytes.to_be_bytes());
+    }
+    put(136, b"00000000000\0");
+    put(148, b"        ");
+    put(156, b"0");
+    put(257, b"ustar\x0000");
+    let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
+    header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
+    header
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dump::Format;
+    use crate::format::layout::IncarnationKey;
+    use agent_core::pg::SystemId;
+    use object_store::memory::InMemory;
+    use std::sync::Arc;
+
+    async fn store_directory(dir: &Path) -> (Repository, Result<Dump, Error>) {
+        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let incarnation = IncarnationKey::new("demo", SystemId(77));
+        let metadata = Dump {
+            format: Format::Directory,
+            ..Dump::new("d1", &incarnation)
+        };
+        let mut writer = DumpWriter::begin(std::slice::from_ref(&repository), &incarnation, metadata)
+            .await
+            .expect("begins");
+        let kept = match write_directory_dump(dir, &mut writer, |_| ()).await {
+            Ok(()) => writer.finish(1).await,
+            Err(error) => Err(error),
+        };
+        (repository, kept)
+    }
+
+    #[tokio::test]
+    async fn directory_dump_round_trips() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let sizes = [
+            ("toc.dat", 700),
+            ("3001.dat", 0),
+            ("3002.dat", 512),
+            ("blob_1.dat", 1_000_000),
+        ];
+        for (name, size) in sizes {
+            let content: Vec<u8> = (0..size).map(|at: u32| (at % 251) as u8).collect();
+            fs::write(dir.path().join(name), content).expect("written");
+        }
+        let (repository, dump) = store_directory(dir.path()).await;
+        let dump = dump.expect("is kept");
+        let out = tempfile::tempdir().expect("a folder");
+        extract_directory_dump(&repository, &dump, out.path())
+            .await
+            .expect("comes out");
+        for (name, size) in sizes {
+            let read = |dir: &tempfile::TempDir| fs::read(dir.path().join(name)).expect("there");
+            assert_eq!(read(&out).len(), size as usize, "{name}");
+            assert_eq!(read(&out), read(&dir), "{name}");
+        }
+        assert_eq!(fs::read_dir(out.path()).expect("lists").count(), sizes.len());
+        let again = extract_directory_dump(&repository, &dump, out.path()).await;
+        assert!(again.is_err(), "existing files must not be overwritten");
+    }
+
+    #[tokio::test]
+    async fn rejects_subdirectory_in_dump() {
+        let dir = tempfile::tempdir().expect("a folder");
+        fs::create_dir(dir.path().join("inside")).expect("a folder");
+        let (_, kept) = store_directory(dir.path()).await;
+        assert!(matches!(kept, Err(Error::Refused { .. })), "{kept:?}");
+    }
+
+    #[test]
+    fn tar_header_encodes_large_file_sizes() {
+        struct EntryRecorder(Vec<(String, u64)>);
+        impl Visitor for EntryRecorder {
+            fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+                self.0.push((entry.path.clone(), entry.bytes));
+                Ok(())
+            }
+            fn content(&mut self, _: &Entry, _: &[u8]) -> Result<(), String> {
+                Ok(())
+            }
+            fn end(&mut self, _: &Entry) -> Result<(), String> {
+                Ok(())
+            }
+        }
+        for bytes in [1, (8 << 30) - 1, 8 << 30, 1 << 45] {
+            let mut seen = EntryRecorder(Vec::new());
+            TarParser::default()
+                .feed(&tar_header("3001.dat", bytes), &mut seen)
+                .expect("is read");
+            assert_eq!(seen.0, [("3001.dat".to_owned(), bytes)]);
+        }
+    }
+}

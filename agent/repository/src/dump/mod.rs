@@ -1,0 +1,359 @@
+//! Stores logical dumps, the output of `pg_dump` and `pg_dumpall`, split into parts.
+
+pub(super) mod directory_dump;
+
+use crate::backup::backup_metadata::Part;
+use crate::format::envelope::{Kind, hash};
+use crate::error::Error;
+use crate::format::keys::is_key_of;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::store::WRITE_MAX;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The size of one part before compression.
+const PART_BYTES: usize = 16 << 20;
+
+/// The format of a dump's content.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Format {
+    /// The custom format of `pg_dump`, or plain SQL for global objects.
+    #[default]
+    Custom,
+    /// A tar archive of pg_dump's directory format.
+    Directory,
+}
+
+/// The metadata of a dump. It is written last, so a dump without metadata is unfinished.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Dump {
+    /// For example `20261121T072319Z-3f2a-shop`.
+    pub id: String,
+    pub cluster: String,
+    pub incarnation: String,
+    pub node: String,
+    /// Empty for a dump of global objects: roles, their settings and tablespaces.
+    pub database: String,
+    #[serde(default)]
+    pub format: Format,
+    /// The `server_version_num`, for example 150018.
+    pub server_version: u32,
+    /// Unix time in milliseconds, from the agent's wall clock.
+    pub begun_ms: i64,
+    pub ended_ms: i64,
+    /// When the dump may be deleted, in Unix milliseconds. If unset, a manual dump is kept forever, and a scheduled
+    /// dump is kept as its schedule specifies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_until_ms: Option<i64>,
+    pub parts: Vec<Part>,
+    pub bytes: u64,
+    /// BLAKE3 of the whole content.
+    pub hash: String,
+    /// The stored size, after compression and encryption.
+    pub stored_bytes: u64,
+}
+
+impl Dump {
+    /// Returns metadata with only the ID, cluster and incarnation set.
+    #[must_use]
+    pub fn new(id: &str, incarnation: &IncarnationKey) -> Dump {
+        Dump {
+            id: id.to_owned(),
+            cluster: incarnation.cluster().to_owned(),
+            incarnation: incarnation.incarnation().to_owned(),
+            node: String::new(),
+            database: String::new(),
+            format: Format::Custom,
+            server_version: 0,
+            begun_ms: 0,
+            ended_ms: 0,
+            keep_until_ms: None,
+            parts: Vec::new(),
+            bytes: 0,
+            hash: String::new(),
+            stored_bytes: 0,
+        }
+    }
+}
+
+/// Receives the output of `pg_dump` or `pg_dumpall` and stores it in every repository.
+pub struct DumpWriter {
+    repositories: Vec<Repository>,
+    incarnation: IncarnationKey,
+    dump: Dump,
+    buffer: Vec<u8>,
+    hasher: blake3::Hasher,
+}
+
+impl DumpWriter {
+    /// Begins a dump. `metadata` holds the fields that are known before the first byte.
+    ///
+    /// # Errors
+    /// Fails if a data key cannot be written.
+    pub async fn begin(repositories: &[Repository], incarnation: &IncarnationKey, metadata: Dump) -> Result<DumpWriter, Error> {
+        let mut encrypting = Vec::new();
+        for repository in repositories {
+            encrypting.push(repository.with_new_data_key(incarnation, &metadata.id).await?);
+        }
+        Ok(DumpWriter {
+            repositories: encrypting,
+            incarnation: incarnation.clone(),
+            dump: metadata,
+            buffer: Vec::with_capacity(PART_BYTES),
+            hasher: blake3::Hasher::new(),
+        })
+    }
+
+    /// Appends bytes to the dump, and uploads each part as it fills.
+    pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
+        self.hasher.update(bytes);
+        self.dump.bytes += bytes.len() as u64;
+        while !bytes.is_empty() {
+            let (chunk, rest) = bytes.split_at(bytes.len().min(PART_BYTES - self.buffer.len()));
+            self.buffer.extend_from_slice(chunk);
+            bytes = rest;
+            if self.buffer.len() == PART_BYTES {
+                self.upload_part().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Uploads the last part, then writes the dump's metadata to every repository.
+    ///
+    /// # Errors
+    /// Fails if a part or the metadata cannot be written. The parts already written remain, without metadata.
+    pub async fn finish(mut self, ended_ms: i64) -> Result<Dump, Error> {
+        if !self.buffer.is_empty() {
+            self.upload_part().await?;
+        }
+        self.dump.ended_ms = ended_ms;
+        self.dump.hash = self.hasher.finalize().to_hex().to_string();
+        let json = serde_json::to_vec_pretty(&self.dump).map_err(|error| Error::Refused {
+            name: format!("dump \"{}\"", self.dump.id),
+            why: error.to_string(),
+        })?;
+        let key = self.incarnation.dump(&self.dump.id);
+        for repository in &self.repositories {
+            repository
+                .create_unique(
+                    key.clone(),
+                    Kind::Backup,
+                    &self.dump.id,
+                    json.clone(),
+                    hash(&json),
+                )
+                .await?;
+        }
+        Ok(self.dump)
+    }
+
+    async fn upload_part(&mut self) -> Result<(), Error> {
+        let content = Arc::new(std::mem::replace(&mut self.buffer, Vec::with_capacity(PART_BYTES)));
+        let number = self.dump.parts.len();
+        let key = self.incarnation.dump_part(&self.dump.id, number);
+        let name = format!("{}/{number:06}", self.dump.id);
+        let content_hash = hash(&content);
+        for (index, repository) in self.repositories.iter().enumerate() {
+            let content = SharedBuffer(Arc::clone(&content));
+            let bytes = repository
+                .create_unique(key.clone(), Kind::Part, &name, content, content_hash.clone())
+                .await?;
+            if index == 0 {
+                self.dump.stored_bytes += bytes;
+            }
+        }
+        self.dump.parts.push(Part {
+            index: None,
+            bytes: content.len() as u64,
+            hash: content_hash,
+        });
+        Ok(())
+    }
+}
+
+struct SharedBuffer(Arc<Vec<u8>>);
+
+impl AsRef<[u8]> for SharedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// Lists every finished dump of an incarnation, oldest first.
+///
+/// # Errors
+/// Fails if the listing fails or any metadata is damaged.
+pub async fn dumps(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<Dump>, Error> {
+    let mut found = Vec::new();
+    for listed in repository.list(&incarnation.dumps()).await? {
+        if listed.key.ends_with("/dump") {
+            let (_, json) = repository.read(&listed.key).await?;
+            let entry: Dump = serde_json::from_slice(&json)
+                .map_err(|error| repository.damaged(&listed.key, error.to_string()))?;
+            found.push(entry);
+        }
+    }
+    found.sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
+    Ok(found)
+}
+
+/// Deletes the dumps whose IDs begin with `prefix`, except those of the newest `keep` runs. Also deletes such dumps if
+/// they are unfinished and were last written before `abandoned_before_ms`. Returns the number deleted.
+///
+/// # Errors
+/// Fails if listing or deleting fails. The next call resumes.
+pub async fn expire_dumps(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    prefix: &str,
+    keep: usize,
+    abandoned_before_ms: i64,
+) -> Result<u64, Error> {
+    // The IDs of one run share three components: the prefix, the due time and the attempt number.
+    let run = |id: &str| id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-");
+    let finished = dumps(repository, incarnation).await?;
+    let mut kept: Vec<String> = Vec::new();
+    for dump in finished.iter().rev().filter(|dump| dump.id.starts_with(prefix)) {
+        let run = run(&dump.id);
+        if !kept.contains(&run) && kept.len() < keep {
+            kept.push(run);
+        }
+    }
+    let is_finished = |id: &str| finished.iter().any(|dump| dump.id == id);
+    let dumps_prefix = format!("{}/", incarnation.dumps());
+    let mut deleted = std::collections::BTreeSet::new();
+    let mut newest: std::collections::BTreeMap<String, i64> = std::collections::BTreeMap::new();
+    let listed = repository.list(&incarnation.dumps()).await?;
+    let id_of = |key: &str| Some(key.strip_prefix(&dumps_prefix)?.split('/').next()?.to_owned());
+    for object in &listed {
+        if let Some(id) = id_of(&object.key).filter(|id| id.starts_with(prefix)) {
+            let at = newest.entry(id).or_insert(i64::MIN);
+            *at = (*at).max(object.modified_ms);
+        }
+    }
+    let keys = repository.list(&incarnation.keys()).await?;
+    for (id, at) in newest {
+        let is_expired = match is_finished(&id) {
+            true => !kept.contains(&run(&id)),
+            false => at < abandoned_before_ms,
+        };
+        if is_expired {
+            // Delete the metadata first, so that a partly deleted dump is never listed. Delete the data key before the
+            // parts, because a retry finds the dump by its parts.
+            repository.delete(&incarnation.dump(&id)).await?;
+            for key in keys.iter().filter(|listed| is_key_of(&listed.key, &id)) {
+                repository.delete(&key.key).await?;
+            }
+            deleted.insert(id);
+        }
+    }
+    for object in &listed {
+        if id_of(&object.key).is_some_and(|id| deleted.contains(&id)) {
+            repository.delete(&object.key).await?;
+        }
+    }
+    Ok(deleted.len() as u64)
+}
+
+/// Passes the content of a dump to `consume`, in chunks suitable for file writes. Each part is verified before any of it
+/// is passed on.
+///
+/// # Errors
+/// Fails if a part is missing or damaged, or if `consume` fails.
+pub async fn read_dump(
+    repository: &Repository,
+    dump: &Dump,
+    mut consume: impl FnMut(&[u8]) -> std::io::Result<()>,
+) -> Result<(), Error> {
+    let incarnation = IncarnationKey::from_parts(&dump.cluster, &dump.incarnation);
+    let mut hasher = blake3::Hasher::new();
+    for (number, part) in dump.parts.iter().enumerate() {
+        let key = incarnation.dump_part(&dump.id, number);
+        let (header, content) = repository.read(&key).await?;
+        if header.hash != part.hash {
+            return Err(repository.damaged(&key, "part does not match the dump metadata"));
+        }
+        hasher.update(&content);
+        content
+            .chunks(WRITE_MAX)
+            .try_for_each(&mut consume)
+            .map_err(|source| Error::File {
+                action: "write",
+                path: format!("dump \"{}\"", dump.id),
+                source,
+            })?;
+    }
+    if hasher.finalize().to_hex().as_str() != dump.hash {
+        return Err(repository.damaged(&incarnation.dump(&dump.id), "parts do not match the hash of the dump"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::pg::SystemId;
+    use object_store::memory::InMemory;
+
+    #[tokio::test]
+    async fn keeps_newest_scheduled_runs_and_manual_dumps() {
+        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let incarnation = IncarnationKey::new("demo", SystemId(77));
+        let run = async |id: &str, ended_ms: i64, finishes: bool| {
+            let metadata = Dump::new(id, &incarnation);
+            let mut writer = DumpWriter::begin(std::slice::from_ref(&repository), &incarnation, metadata)
+                .await
+                .expect("begins");
+            writer.write(&vec![7; PART_BYTES]).await.expect("takes it");
+            if finishes {
+                writer.finish(ended_ms).await.expect("ends");
+            }
+        };
+        for (number, id) in [
+            "dump-1-1-shop-0",
+            "dump-1-1-globals-1",
+            "by-hand",
+            "dump-2-1-shop-0",
+            "dump-3-2-a-b-0",
+        ]
+        .iter()
+        .enumerate()
+        {
+            run(id, number as i64, true).await;
+        }
+        run("dump-3-1-shop-0", 0, false).await;
+        let remaining = async || -> Vec<String> {
+            let remaining = dumps(&repository, &incarnation).await.expect("lists").into_iter();
+            remaining.map(|dump| dump.id).collect()
+        };
+        for id in ["dump-1-1-shop-0", "dump-2-1-shop-0", "wal"] {
+            let name = format!("{id}-0123456789abcdef");
+            let key = incarnation.key(&name);
+            let made = repository.create(
+                key,
+                Kind::Key,
+                &name,
+                std::collections::BTreeMap::new(),
+                b"{}".to_vec(),
+            );
+            made.await.expect("is created");
+        }
+        let deleted = expire_dumps(&repository, &incarnation, "dump-", 2, 0)
+            .await
+            .expect("deletes");
+        assert_eq!(deleted, 2);
+        let keys = repository.list(&incarnation.keys()).await.expect("lists");
+        assert_eq!(keys.len(), 2, "a deleted dump's data key must be deleted too: {keys:?}");
+        assert_eq!(remaining().await, ["by-hand", "dump-2-1-shop-0", "dump-3-2-a-b-0"]);
+        let deleted = expire_dumps(&repository, &incarnation, "dump-", 1, i64::MAX)
+            .await
+            .expect("deletes");
+        assert_eq!(deleted, 2, "an older dump and an unfinished one");
+        assert_eq!(remaining().await, ["by-hand", "dump-3-2-a-b-0"]);
+        let dumps_prefix = repository.list(&incarnation.dumps()).await.expect("lists");
+        assert_eq!(dumps_prefix.len(), 4, "{dumps_prefix:?}");
+    }
+}

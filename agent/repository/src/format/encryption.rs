@@ -1,0 +1,224 @@
+//! Records that an incarnation is encrypted and with which key, and checks writers against that record.
+//!
+//! The record belongs to an incarnation because clusters can share a repository and rotate their keys independently.
+//! Versions up to 0.3.0 wrote no record, so data keys also prove encryption.
+
+use crate::format::envelope::{self, Kind, Encoding};
+use crate::error::Error;
+use crate::format::keys::WrappedKey;
+use crate::format::layout::IncarnationKey;
+use crate::repository::{Repository, read_marker};
+use crate::store::Store;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+
+const CONCURRENCY: usize = 16;
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    /// The ID of the current repository key.
+    key: String,
+}
+
+/// Why a writer's key is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum KeyProblem {
+    #[error(
+        "the repository is encrypted, but no key is configured. Copy the key from a node that has it, set \
+         key_file in [[archive.repositories]], and restart the agent."
+    )]
+    Missing,
+    #[error(
+        "the current encryption key is {current}, but the configured key is {configured}. Install the current \
+         key. To change the repository's key instead, run \"pgctl repo rekey\"."
+    )]
+    Different { current: String, configured: String },
+}
+
+/// Accepts a writer that has one of the `current` keys, or any key if none is known.
+fn check_writer(current: &BTreeSet<String>, configured: &str) -> Result<(), KeyProblem> {
+    if current.is_empty() || current.contains(configured) {
+        return Ok(());
+    }
+    Err(KeyProblem::Different {
+        current: Vec::from_iter(current.iter().map(String::as_str)).join(" or "),
+        configured: configured.to_owned(),
+    })
+}
+
+/// Reads an unencrypted JSON object. Returns `None` if it is missing or damaged.
+pub(crate) async fn read_plain<T: DeserializeOwned>(store: &Store, key: &str) -> Result<Option<T>, Error> {
+    let object = store.get(key).await?;
+    let opened = object.and_then(|object| envelope::open(&object, None).ok());
+    Ok(opened.and_then(|(_, json)| serde_json::from_slice(&json).ok()))
+}
+
+/// The ID of the current key. Without an intact record, the data keys decide.
+pub(crate) async fn recorded_key(store: &Store, incarnation: &IncarnationKey) -> Result<Option<String>, Error> {
+    let record: Option<Record> = read_plain(store, &incarnation.encryption()).await?;
+    Ok(record.map(|record| record.key))
+}
+
+/// Every data key by its object name; `None` for a damaged one.
+pub(crate) async fn data_keys(
+    store: &Store,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<(String, Option<WrappedKey>)>, Error> {
+    let listed = store.list(&incarnation.keys()).await?;
+    let reads = listed.into_iter().map(|listed| async move {
+        let wrapped = read_plain(store, &listed.key).await?;
+        Ok((listed.key, wrapped))
+    });
+    stream::iter(reads).buffered(CONCURRENCY).try_collect().await
+}
+
+pub(crate) fn seal_record(key_id: &str) -> Result<Bytes, Error> {
+    let to_error = |why| Error::Refused {
+        name: "encryption record".to_owned(),
+        why,
+    };
+    let record = Record {
+        key: key_id.to_owned(),
+    };
+    let json = serde_json::to_vec(&record).map_err(|error| to_error(error.to_string()))?;
+    let plain = Encoding::plain();
+    let sealed = envelope::seal(Kind::Mark, "encryption", BTreeMap::new(), &json, None, &plain);
+    sealed.map(Bytes::from).map_err(to_error)
+}
+
+impl Repository {
+    /// Checks that the configured key, or the lack of one, permits writing to `incarnation`. Changes nothing.
+    ///
+    /// # Errors
+    /// [`Error::KeyRejected`], or the store does not answer.
+    pub async fn check_key(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
+        match self.key_id() {
+            Some(configured) => {
+                let (current, _) = self.current_keys(incarnation).await?;
+                check_writer(&current, &configured).map_err(|problem| self.reject(problem))
+            }
+            None if self.is_encrypted(incarnation).await? || self.inherits_encryption(incarnation).await? => {
+                Err(self.reject(KeyProblem::Missing))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the configured key, and records it as the current one if there is no record.
+    pub(crate) async fn record_key(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
+        let Some(configured) = self.key_id() else {
+            return self.check_key(incarnation).await;
+        };
+        let (current, is_recorded) = self.current_keys(incarnation).await?;
+        check_writer(&current, &configured).map_err(|problem| self.reject(problem))?;
+        // If an earlier version used several keys, only `rekey` can tell which one is current.
+        if is_recorded || current.len() > 1 {
+            return Ok(());
+        }
+        self.check_owner().await?;
+        let (key, record) = (incarnation.encryption(), seal_record(&configured)?);
+        self.store.create(&key, record.clone()).await?;
+        match recorded_key(&self.store, incarnation).await? {
+            // A concurrent writer may have been first.
+            Some(first) => check_writer(&[first].into(), &configured).map_err(|problem| self.reject(problem)),
+            None => self.store.replace(&key, record).await,
+        }
+    }
+
+    /// Runs before every object is stored, because the key and the owner can change while a repository is open.
+    pub(crate) async fn check_write(&self, key: &str, object: &[u8]) -> Result<(), Error> {
+        let (header, _) = envelope::header(object).map_err(|why| self.damaged(key, why))?;
+        let incarnation = IncarnationKey::from_object_key(key);
+        let check_key = async {
+            match (&incarnation, header.kind) {
+                (None, _) | (_, Kind::Pin | Kind::Mark) => Ok(()),
+                (Some(incarnation), Kind::Key) => self.check_current_key(incarnation, true).await,
+                (Some(incarnation), _) => self.check_current_key(incarnation, header.cipher.is_some()).await,
+            }
+        };
+        // On the heap, because every writer's future would contain them.
+        tokio::try_join!(Box::pin(self.check_owner()), Box::pin(check_key)).map(drop)
+    }
+
+    /// The part of [`Repository::check_key`] that can change later. `encrypts`: the writer uses the configured key.
+    pub(crate) async fn check_current_key(&self, incarnation: &IncarnationKey, encrypts: bool) -> Result<(), Error> {
+        let checked = match self.key_id().filter(|_| encrypts) {
+            Some(configured) => {
+                let current = recorded_key(&self.store, incarnation).await?;
+                check_writer(&current.into_iter().collect(), &configured)
+            }
+            None if self.is_encrypted(incarnation).await? => Err(KeyProblem::Missing),
+            None => Ok(()),
+        };
+        checked.map_err(|problem| self.reject(problem))
+    }
+
+    /// Whether a write was rejected because of the key or the owner. Opening the repository again rereads the key.
+    #[must_use]
+    pub fn was_rejected(&self) -> bool {
+        self.rejected.load(Ordering::Relaxed)
+    }
+
+    pub(crate) async fn is_encrypted(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
+        let (record, keys) = (incarnation.encryption(), incarnation.keys());
+        let (record, keys) = tokio::try_join!(
+            Box::pin(self.store.get(&record)),
+            Box::pin(self.store.list(&keys))
+        )?;
+        Ok(record.is_some() || !keys.is_empty())
+    }
+
+    /// Whether an object is encrypted as this writer would encrypt it, so that a new backup may include it.
+    pub(crate) async fn can_reuse(&self, key: &str, header: &envelope::Header) -> Result<bool, Error> {
+        let Some(cipher) = &header.cipher else {
+            return Ok(self.key_id().is_none());
+        };
+        match self.data_key(key, &cipher.key).await {
+            Ok(_) => Ok(true),
+            Err(Error::Key { .. } | Error::Damaged { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The IDs of the keys that writers may use, and whether they come from the record.
+    async fn current_keys(&self, incarnation: &IncarnationKey) -> Result<(BTreeSet<String>, bool), Error> {
+        if let Some(recorded) = recorded_key(&self.store, incarnation).await? {
+            return Ok(([recorded].into(), true));
+        }
+        let keys = data_keys(&self.store, incarnation).await?.into_iter();
+        Ok((keys.filter_map(|(_, key)| Some(key?.by)).collect(), false))
+    }
+
+    /// A new incarnation must be encrypted if another one of its cluster is. For a new cluster, the whole repository
+    /// counts. An existing unencrypted incarnation continues next to encrypted ones.
+    async fn inherits_encryption(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
+        let mut others = self.incarnations(incarnation.cluster()).await?;
+        if others.contains(incarnation) {
+            return Ok(false);
+        }
+        if others.is_empty() {
+            if read_marker(&self.store).await?.is_some_and(|it| it.encrypted) {
+                return Ok(true);
+            }
+            others = self.all_lines().await?;
+        }
+        for other in &others {
+            if self.is_encrypted(other).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn reject(&self, problem: KeyProblem) -> Error {
+        self.rejected.store(true, Ordering::Relaxed);
+        Error::KeyRejected {
+            repository: self.name().to_owned(),
+            problem,
+        }
+    }
+}

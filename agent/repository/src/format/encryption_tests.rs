@@ -1,0 +1,306 @@
+//! Writers with a missing, wrong or outdated key, and writers whose incarnation was taken over.
+
+use crate::format::envelope::{Kind, hash};
+use crate::wal::page_header::tests::segment_file;
+use crate::*;
+use agent_core::pg::{SystemId, TimelineId};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+
+const NO_KEY: u8 = 0;
+const ROWS: &[u8] = b"CARD-4111-1111";
+
+fn incarnation() -> IncarnationKey {
+    IncarnationKey::new("prod", SystemId(7))
+}
+
+fn secret(key: u8) -> Secret {
+    Secret([key; 32])
+}
+
+struct Fixture(tempfile::TempDir);
+
+impl Fixture {
+    fn new() -> Fixture {
+        let fixture = Fixture(tempfile::tempdir().expect("a directory"));
+        fs::create_dir(fixture.path("")).expect("a directory");
+        fixture
+    }
+
+    fn path(&self, key: &str) -> PathBuf {
+        self.0.path().join("repository").join(key)
+    }
+
+    fn config(&self, key: u8) -> RepositoryConfig {
+        let file = self.0.path().join(format!("key-{key}"));
+        fs::write(&file, format!("{key:02x}").repeat(32)).expect("is written");
+        RepositoryConfig {
+            key_file: (key != NO_KEY).then_some(file),
+            compression: Codec::None,
+            ..RepositoryConfig::directory("near", self.path(""))
+        }
+    }
+
+    async fn open(&self, key: u8) -> Repository {
+        Repository::open_to_write(&self.config(key), None)
+            .await
+            .expect("opens")
+    }
+
+    async fn archiver(&self, key: u8) -> Result<Repository, Error> {
+        self.open(key).await.with_wal_data_key(&incarnation()).await
+    }
+
+    /// Leaves the repository as 0.3.0 would have written it.
+    fn remove_record(&self) {
+        fs::remove_file(self.path(&incarnation().encryption())).expect("exists");
+    }
+
+    async fn readable_objects(&self) -> usize {
+        let all = self.open(NO_KEY).await.list("").await.expect("lists");
+        let is_readable = |key: &str| {
+            let object = fs::read(self.path(key)).expect("is read");
+            object.windows(ROWS.len()).any(|window| window == ROWS)
+        };
+        all.iter().filter(|it| is_readable(&it.key)).count()
+    }
+
+    async fn findings(&self, key: u8) -> Vec<Finding> {
+        let repository = self.open(key).await;
+        let verified = verify(&repository, &incarnation(), None, None, |_, _| {}).await;
+        verified.expect("is read").findings
+    }
+}
+
+async fn archive(repository: &Repository, number: u64) -> Result<PutOutcome, Error> {
+    let segment = Segment::numbered(TimelineId(1), number, 1 << 20);
+    let file = WalFileContent::check(
+        WalName::Segment(segment),
+        SystemId(7),
+        segment_file(segment, 7, 9),
+    )?;
+    let source = WalSource {
+        incarnation: incarnation(),
+        node: "n1".to_owned(),
+        epoch: 1,
+        now: String::new(),
+        diverged: false,
+    };
+    repository.put_wal(&file, &source).await
+}
+
+async fn begin_dump(repository: &Repository, id: &str) -> Result<DumpWriter, Error> {
+    let repositories = std::slice::from_ref(repository);
+    let mut writer = DumpWriter::begin(repositories, &incarnation(), Dump::new(id, &incarnation())).await?;
+    writer.write(ROWS).await?;
+    Ok(writer)
+}
+
+async fn dump(repository: &Repository, id: &str) -> Result<Dump, Error> {
+    begin_dump(repository, id).await?.finish(1).await
+}
+
+#[track_caller]
+fn problem<T>(result: Result<T, Error>) -> KeyProblem {
+    match result.map(drop) {
+        Err(Error::KeyRejected { problem, .. }) => problem,
+        other => panic!("the key was not rejected: {other:?}"),
+    }
+}
+
+fn different(current: u8, configured: u8) -> KeyProblem {
+    KeyProblem::Different {
+        current: secret(current).id(),
+        configured: secret(configured).id(),
+    }
+}
+
+#[tokio::test]
+async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_damaged() {
+    let source = Fixture::new();
+    dump(&source.open(NO_KEY).await, "copied")
+        .await
+        .expect("is stored");
+    let source = source.open(NO_KEY).await;
+    for record in ["intact", "missing", "damaged"] {
+        let fixture = Fixture::new();
+        fixture.archiver(1).await.expect("the first key");
+        match record {
+            "missing" => fixture.remove_record(),
+            "damaged" => fs::write(fixture.path(&incarnation().encryption()), "rot").expect("is written"),
+            _ => {}
+        }
+        let before = fixture.open(1).await.list("").await.expect("lists");
+        for (key, expected) in [(NO_KEY, KeyProblem::Missing), (2, different(1, 2))] {
+            let writer = fixture.open(key).await;
+            let problems = [
+                problem(writer.check_key(&incarnation()).await),
+                problem(writer.with_wal_data_key(&incarnation()).await),
+                problem(dump(&writer, "d").await),
+                problem(writer.put_drill_result(&incarnation(), "drill", ROWS.to_vec()).await),
+                problem(copy(&source, &writer, &incarnation(), |_, _| {}).await),
+            ];
+            assert!(
+                problems.iter().all(|it| *it == expected),
+                "{record}: {problems:?}"
+            );
+        }
+        assert_eq!(
+            fixture.open(1).await.list("").await.expect("lists"),
+            before,
+            "{record}"
+        );
+        dump(&fixture.open(1).await, "d").await.expect("the current key");
+        let found = inspect(&fixture.config(NO_KEY)).await.expect("lists");
+        assert_eq!(found.lines[0].current_key, Some(secret(1).id()), "{record}");
+        assert_eq!(fixture.readable_objects().await, 0);
+    }
+}
+
+#[tokio::test]
+async fn open_writers_stop_when_the_repository_becomes_encrypted() {
+    for by_released_version in [false, true] {
+        let fixture = Fixture::new();
+        let keyless = fixture.archiver(NO_KEY).await.expect("not encrypted yet");
+        archive(&keyless, 3).await.expect("is stored");
+        let running = begin_dump(&keyless, "d").await.expect("begins");
+        fixture.archiver(1).await.expect("a key is added");
+        if by_released_version {
+            fixture.remove_record();
+        }
+        assert_eq!(problem(archive(&keyless, 4).await), KeyProblem::Missing);
+        assert_eq!(problem(running.finish(1).await), KeyProblem::Missing);
+        assert!(keyless.was_rejected());
+        assert_eq!(fixture.readable_objects().await, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_rotation_stops_writers_with_the_old_key() {
+    let fixture = Fixture::new();
+    let outdated = fixture.archiver(1).await.expect("opens");
+    archive(&outdated, 3).await.expect("is stored");
+    let running = begin_dump(&outdated, "d").await.expect("begins");
+    rekey(&fixture.config(2), &secret(3), |_| {})
+        .await
+        .expect_err("a wrong old key");
+    archive(&outdated, 4).await.expect("nothing has changed");
+    rekey(&fixture.config(2), &secret(1), |_| {}).await.expect("rotates");
+    assert_eq!(problem(archive(&outdated, 5).await), different(2, 1));
+    assert_eq!(problem(running.finish(1).await), different(2, 1));
+    assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
+    archive(&fixture.archiver(2).await.expect("opens"), 5)
+        .await
+        .expect("is stored");
+    assert_eq!(fixture.findings(2).await, []);
+}
+
+#[tokio::test]
+async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
+    let fixture = Fixture::new();
+    dump(&fixture.open(1).await, "first").await.expect("is stored");
+    fixture.remove_record();
+    let wrapped = crate::format::keys::wrap(&secret(2), &secret(9), "wal-0").expect("wraps");
+    let second = fixture.open(2).await;
+    let stored = second.create(incarnation().key("wal-0"), Kind::Key, "wal-0", BTreeMap::new(), wrapped);
+    stored.await.expect("is stored");
+    for key in [1, 2, 1] {
+        fixture.archiver(key)
+            .await
+            .expect("either key may be the current one");
+    }
+    assert!(matches!(
+        problem(fixture.archiver(3).await),
+        KeyProblem::Different { .. }
+    ));
+    rekey(&fixture.config(2), &secret(1), |_| {}).await.expect("rotates");
+    assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
+    assert_eq!(fixture.findings(2).await, []);
+}
+
+#[tokio::test]
+async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue() {
+    let fixture = Fixture::new();
+    let (keyless, older) = (fixture.open(NO_KEY).await, IncarnationKey::from_parts("older", "1"));
+    keyless
+        .put_drill_result(&older, "drill", Vec::new())
+        .await
+        .expect("is stored");
+    fixture.archiver(1).await.expect("opens");
+    for accepted in [older, IncarnationKey::from_parts("older", "2")] {
+        keyless.check_key(&accepted).await.expect("was never encrypted");
+    }
+    for new in [IncarnationKey::from_parts("prod", "8"), IncarnationKey::from_parts("staging", "7")] {
+        assert_eq!(problem(keyless.check_key(&new).await), KeyProblem::Missing);
+        fixture.open(2)
+            .await
+            .check_key(&new)
+            .await
+            .expect("may have its own key");
+    }
+
+    let emptied = Fixture::new();
+    reinitialize(&emptied.config(1), &[]).await.expect("is initialized");
+    assert_eq!(problem(emptied.archiver(NO_KEY).await), KeyProblem::Missing);
+}
+
+#[tokio::test]
+async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
+    let fixture = Fixture::new();
+    let keyless = fixture.archiver(NO_KEY).await.expect("opens");
+    archive(&keyless, 3).await.expect("is stored");
+    dump(&keyless, "d").await.expect("is stored");
+    let part = incarnation().dump_part("d", 0);
+    let object = fs::read(fixture.path(&part)).expect("is read");
+    crate::wal::wal_repair::copy_to_quarantine(&keyless, &incarnation(), "n1", &part, object.into())
+        .await
+        .expect("is stored");
+    assert_eq!(fixture.findings(NO_KEY).await, []);
+    let keyed = fixture.archiver(1).await.expect("a key is added");
+    for key in [NO_KEY, 1] {
+        let kinds: Vec<DefectKind> = fixture.findings(key).await.iter().map(|it| it.wrong).collect();
+        assert_eq!(kinds, [DefectKind::Unencrypted; 4]);
+    }
+    let header = keyed.header(&part).await.expect("is read");
+    assert!(!keyed.can_reuse(&part, &header).await.expect("is read"));
+    assert_eq!(fixture.readable_objects().await, 2);
+
+    let mut findings = fixture.findings(1).await;
+    let without_key = encrypt_in_place(&keyless, &incarnation(), &mut findings).await;
+    assert_eq!(problem(without_key), KeyProblem::Missing);
+    encrypt_in_place(&keyed, &incarnation(), &mut findings)
+        .await
+        .expect("encrypts");
+    assert!(findings.iter().all(|it| it.mended_from.is_some()));
+    assert_eq!(fixture.findings(1).await, []);
+    assert_eq!(fixture.readable_objects().await, 0);
+    let (header, rows) = fixture.open(1).await.read(&part).await.expect("is read");
+    assert_eq!((header.hash, rows), (hash(ROWS), ROWS.to_vec()));
+}
+
+#[tokio::test]
+async fn an_open_repository_neither_writes_nor_deletes_after_a_takeover() {
+    let fixture = Fixture::new();
+    let cluster = |id: &str| Owner {
+        cluster_id: id.to_owned(),
+        at_ms: 1,
+    };
+    let shared = fixture.open(NO_KEY).await;
+    let former = shared.owned_by(&incarnation(), &cluster("a")).await.expect("claims");
+    dump(&former, "dump-1").await.expect("is stored");
+    take_over(&shared, &incarnation(), &cluster("b"))
+        .await
+        .expect("takes over");
+    let before = shared.list("").await.expect("lists");
+    let attempts = [
+        archive(&former, 3).await.err(),
+        dump(&former, "dump-2").await.err(),
+        expire_dumps(&former, &incarnation(), "dump-", 0, i64::MAX).await.err(),
+    ];
+    for error in attempts {
+        assert!(matches!(error, Some(Error::WrongRepository { .. })), "{error:?}");
+    }
+    assert!(former.was_rejected());
+    assert_eq!(shared.list("").await.expect("lists"), before);
+}

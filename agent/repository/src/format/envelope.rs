@@ -1,0 +1,272 @@
+//! The object format: a one-line text header, followed by the compressed and optionally encrypted content.
+//!
+//! The header is `pgctl-object 1 CRC32C JSON` and a newline. So `head -1` describes an object, and `tail -n +2 | zstd
+//! -d` extracts an unencrypted one.
+
+use crate::format::cipher::{self, Secret};
+use crate::format::codec::Codec;
+use agent_core::units::Size;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const MAGIC: &str = "pgctl-object 1 ";
+/// The maximum header length. Reading this many bytes is enough to parse the header.
+pub(crate) const HEADER_MAX: usize = 4096;
+/// The maximum content size of one object. Larger content is split into parts.
+pub(crate) const CONTENT_MAX: usize = 1 << 30;
+/// The longest content whose frame lengths are certain to fit into the header.
+const FRAMED_MAX: usize = 16 << 20;
+
+/// The type of an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// A WAL segment.
+    Segment,
+    /// The last, partial segment of a timeline.
+    Partial,
+    /// A timeline history file.
+    History,
+    /// A backup history file (`.backup`), as archived by the server.
+    Label,
+    /// A part of a base backup.
+    Part,
+    /// PostgreSQL's backup manifest.
+    Manifest,
+    /// The metadata of a base backup or dump.
+    Backup,
+    /// A wrapped data key.
+    Key,
+    /// A pin, which exempts a backup from retention.
+    Pin,
+    /// A marker, such as a record of a pending or completed deletion.
+    Mark,
+    /// The result of a restore drill.
+    Evidence,
+}
+
+/// An object's header, which can be read without its content.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    pub kind: Kind,
+    /// The name of the content, such as `000000010000000000000003`.
+    pub name: String,
+    /// The uncompressed size of the content.
+    pub bytes: u64,
+    /// BLAKE3 of the content, in hexadecimal.
+    pub hash: String,
+    /// The size of the payload that follows the header.
+    pub stored: u64,
+    pub codec: Codec,
+    /// The compressed length of each frame, if the content has several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub frames: Vec<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cipher: Option<CipherHeader>,
+    /// Informational fields, such as the writing node and the time.
+    #[serde(default)]
+    pub about: BTreeMap<String, String>,
+}
+
+/// How an object is encrypted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CipherHeader {
+    /// The name of the data key.
+    pub key: String,
+    /// The salt from which the object key is derived, in hexadecimal.
+    pub salt: String,
+}
+
+/// The compression and encryption settings for new objects.
+#[derive(Debug, Clone)]
+pub(crate) struct Encoding {
+    pub codec: Codec,
+    pub level: i32,
+    /// The name of a data key, and the key.
+    pub key: Option<(String, Secret)>,
+}
+
+impl Encoding {
+    /// Returns settings without compression or encryption.
+    pub(crate) fn plain() -> Encoding {
+        Encoding {
+            codec: Codec::None,
+            level: 0,
+            key: None,
+        }
+    }
+}
+
+/// Returns the BLAKE3 hash of `content`, in hexadecimal.
+pub(crate) fn hash(content: &[u8]) -> String {
+    blake3::hash(content).to_hex().to_string()
+}
+
+/// Encodes `content` as an object. `known_hash` is its hash, if the caller has already computed it.
+pub(crate) fn seal(
+    kind: Kind,
+    name: &str,
+    about: BTreeMap<String, String>,
+    content: &[u8],
+    known_hash: Option<String>,
+    encoding: &Encoding,
+) -> Result<Vec<u8>, String> {
+    let compressed = match kind == Kind::Part && content.len() <= FRAMED_MAX {
+        true => encoding.codec.compress_frames(content, encoding.level),
+        false => (encoding.codec.compress(content, encoding.level)).map(|payload| (payload, Vec::new())),
+    };
+    let (payload, frames) = compressed.map_err(|error| format!("could not compress object: {error}"))?;
+    let no_random = || "could not generate random bytes".to_owned();
+    let (cipher, stored) = match &encoding.key {
+        None => (None, payload.len()),
+        Some((key, _)) => {
+            let salt = cipher::salt().ok_or_else(no_random)?;
+            let key = key.clone();
+            (
+                Some(CipherHeader { key, salt }),
+                cipher::sealed_length(payload.len()),
+            )
+        }
+    };
+    let header = Header {
+        kind,
+        name: name.to_owned(),
+        bytes: content.len() as u64,
+        hash: known_hash.unwrap_or_else(|| hash(content)),
+        stored: stored as u64,
+        codec: encoding.codec,
+        frames,
+        cipher,
+        about,
+    };
+    let json = serde_json::to_string(&header).map_err(|error| error.to_string())?;
+    let line = format!("{MAGIC}{:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
+    if line.len() > HEADER_MAX {
+        return Err(format!("object header is too long ({})", Size(line.len() as u64)));
+    }
+    let payload = match (&encoding.key, &header.cipher) {
+        (Some((_, key)), Some(cipher)) => {
+            cipher::seal(key, &cipher.salt, line.as_bytes(), &payload).ok_or("could not encrypt object")?
+        }
+        _ => payload,
+    };
+    Ok([line.as_bytes(), &payload].concat())
+}
+
+/// Parses the header at the start of `object`. Returns it with the offset of the payload.
+pub(crate) fn header(object: &[u8]) -> Result<(Header, usize), String> {
+    let end = object
+        .iter()
+        .take(HEADER_MAX)
+        .position(|byte| *byte == b'\n')
+        .ok_or("object header is missing")?;
+    let line = std::str::from_utf8(&object[..end]).map_err(|_| "object header is not valid UTF-8")?;
+    let rest = line
+        .strip_prefix(MAGIC)
+        .ok_or("unrecognized object format, possibly from a newer pgctl version")?;
+    let (sum, json) = rest.split_once(' ').ok_or("object header is truncated")?;
+    if u32::from_str_radix(sum, 16) != Ok(crc32c::crc32c(json.as_bytes())) {
+        return Err("incorrect checksum in object header".to_owned());
+    }
+    let header: Header =
+        serde_json::from_str(json).map_err(|error| format!("invalid object header: {error}"))?;
+    Ok((header, end + 1))
+}
+
+/// Decodes `object` and verifies its content. `key` is required if the header names a data key.
+pub(crate) fn open(object: &[u8], key: Option<&Secret>) -> Result<(Header, Vec<u8>), String> {
+    let (header, start) = header(object)?;
+    let payload = &object[start..];
+    if payload.len() as u64 != header.stored {
+        return Err(format!(
+            "payload size is {} bytes, expected {}",
+            payload.len(),
+            header.stored
+        ));
+    }
+    let bytes = usize::try_from(header.bytes)
+        .ok()
+        .filter(|bytes| *bytes <= CONTENT_MAX)
+        .ok_or("size in object header exceeds the maximum")?;
+    let opened = match &header.cipher {
+        None => None,
+        Some(cipher) => {
+            let key = key.ok_or("data key is missing")?;
+            let opened = cipher::open(key, &cipher.salt, &object[..start], payload);
+            Some(opened.ok_or("could not decrypt object")?)
+        }
+    };
+    let payload = opened.as_deref().unwrap_or(payload);
+    let content = header
+        .codec
+        .decompress(payload, bytes)
+        .map_err(|error| format!("could not decompress object: {error}"))?;
+    if hash(&content) != header.hash {
+        return Err("content does not match its hash".to_owned());
+    }
+    Ok((header, content))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encodings() -> [Encoding; 4] {
+        let plain = |codec| Encoding {
+            codec,
+            level: 1,
+            key: None,
+        };
+        let key = Some(("k".to_owned(), Secret([9; 32])));
+        [
+            plain(Codec::None),
+            plain(Codec::Zstd),
+            plain(Codec::Lz4),
+            Encoding {
+                key,
+                ..plain(Codec::Zstd)
+            },
+        ]
+    }
+
+    #[test]
+    fn detects_every_corrupted_byte_and_truncation() {
+        let content: Vec<u8> = (0..400_u32).flat_map(u32::to_le_bytes).collect();
+        for encoding in encodings() {
+            let key = encoding.key.as_ref().map(|(_, key)| key);
+            let about = BTreeMap::from([("node".to_owned(), "n1".to_owned())]);
+            let object = seal(Kind::Segment, "name", about, &content, None, &encoding).expect("seals");
+            let (header, decoded) = open(&object, key).expect("opens");
+            assert!(decoded == content && header.name == "name");
+            for at in 0..object.len() {
+                let mut bad = object.clone();
+                bad[at] ^= 0x10;
+                // Zstandard and LZ4 frames have unused bits, so decoding may succeed. The content must then be
+                // unchanged.
+                if let Ok((header, decoded)) = open(&bad, key) {
+                    assert!(decoded == content && header.name == "name", "byte {at} {encoding:?}");
+                }
+                assert!(open(&object[..at], key).is_err(), "truncated to {at} {encoding:?}");
+            }
+            let longer = [&object[..], b"x"].concat();
+            assert!(open(&longer, key).is_err(), "a byte more {encoding:?}");
+        }
+    }
+
+    #[test]
+    fn an_encrypted_object_needs_its_key() {
+        let [.., encoding] = encodings();
+        let object = seal(
+            Kind::Segment,
+            "n",
+            BTreeMap::new(),
+            b"secret rows",
+            None,
+            &encoding,
+        )
+        .expect("seals");
+        assert!(!object.windows(6).any(|window| window == b"secret"));
+        assert!(open(&object, None).is_err());
+        assert!(open(&object, Some(&Secret([8; 32]))).is_err());
+    }
+}

@@ -1,0 +1,281 @@
+//! Builds object keys, as specified in `docs/repository.md`.
+
+use crate::wal::wal_name::Segment;
+use agent_core::pg::{SystemId, TimelineId};
+use std::fmt;
+
+/// The key of the object that marks a store as a repository and holds its ID.
+pub(crate) const MARKER: &str = "repository.json";
+
+/// Identifies one incarnation of a cluster, and builds the keys of its objects. Each incarnation has its own key
+/// prefix, so WAL of different incarnations never mixes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IncarnationKey {
+    cluster: String,
+    incarnation: String,
+}
+
+impl fmt::Display for IncarnationKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.cluster, self.incarnation)
+    }
+}
+
+impl IncarnationKey {
+    /// Returns the incarnation with system identifier `system_id` of the cluster named `cluster`.
+    #[must_use]
+    pub fn new(cluster: &str, system_id: SystemId) -> IncarnationKey {
+        IncarnationKey {
+            cluster: cluster.to_owned(),
+            incarnation: system_id.to_string(),
+        }
+    }
+
+    #[must_use]
+    pub fn from_parts(cluster: &str, incarnation: &str) -> IncarnationKey {
+        IncarnationKey {
+            cluster: cluster.to_owned(),
+            incarnation: incarnation.to_owned(),
+        }
+    }
+
+    /// Returns the incarnation that the object `key` belongs to.
+    #[must_use]
+    pub(crate) fn from_object_key(key: &str) -> Option<IncarnationKey> {
+        let mut components = key.split('/');
+        let (cluster, incarnation) = (components.next()?, components.next()?);
+        components.next()?;
+        Some(IncarnationKey {
+            cluster: cluster.to_owned(),
+            incarnation: incarnation.to_owned(),
+        })
+    }
+
+    #[must_use]
+    pub fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    /// Returns the incarnation's name, which is its system identifier.
+    #[must_use]
+    pub fn incarnation(&self) -> &str {
+        &self.incarnation
+    }
+
+    pub(crate) fn wal(&self) -> String {
+        format!("{self}/wal")
+    }
+
+    pub(crate) fn segment(&self, segment: Segment) -> String {
+        format!(
+            "{self}/wal/{:08X}/{:08X}/{segment}",
+            segment.timeline.0, segment.log
+        )
+    }
+
+    /// The directory for the segments of 4 GiB of WAL.
+    pub(crate) fn wal_directory(&self, timeline: TimelineId, log: u64) -> String {
+        format!("{self}/wal/{:08X}/{log:08X}", timeline.0)
+    }
+
+    /// The key of the segment with the file name `name`.
+    pub(crate) fn segment_key(&self, name: &str) -> String {
+        let part = |range: std::ops::Range<usize>| name.get(range).unwrap_or_default();
+        format!("{self}/wal/{}/{}/{name}", part(0..8), part(8..16))
+    }
+
+    pub(crate) fn labels(&self) -> String {
+        format!("{self}/labels")
+    }
+
+    pub(crate) fn partials(&self) -> String {
+        format!("{self}/partial")
+    }
+
+    pub(crate) fn histories(&self) -> String {
+        format!("{self}/history")
+    }
+
+    pub(crate) fn history(&self, timeline: TimelineId) -> String {
+        format!("{self}/history/{:08X}.history", timeline.0)
+    }
+
+    pub(crate) fn label(&self, name: &str) -> String {
+        format!("{self}/labels/{name}")
+    }
+
+    /// The key of a partial segment. Its content can legitimately differ between nodes, so each node has its own.
+    pub(crate) fn partial(&self, name: &str, node: &str, hash: &str) -> String {
+        format!("{self}/partial/{name}/{node}-{}", short_hash(hash))
+    }
+
+    /// The key of a segment past the point where the cluster left its timeline.
+    pub(crate) fn diverged(&self, name: &str, node: &str, hash: &str) -> String {
+        format!("{self}/diverged/{node}/{name}-{}", short_hash(hash))
+    }
+
+    /// The key for content that is damaged or conflicts with an existing object.
+    pub(crate) fn quarantine(&self, name: &str, node: &str, hash: &str) -> String {
+        format!("{self}/quarantine/{node}/{name}-{}", short_hash(hash))
+    }
+
+    pub(crate) fn quarantines(&self) -> String {
+        format!("{self}/quarantine")
+    }
+
+    pub(crate) fn diverged_dir(&self) -> String {
+        format!("{self}/diverged")
+    }
+
+    pub(crate) fn auxiliary_markers(&self) -> String {
+        format!("{self}/expiring/beside")
+    }
+
+    /// The key of the marker that schedules an auxiliary item for deletion.
+    pub(crate) fn auxiliary_marker(&self, name: &str) -> String {
+        format!("{self}/expiring/beside/{name}")
+    }
+
+    pub(crate) fn repair_records(&self) -> String {
+        format!("{self}/mended")
+    }
+
+    /// The key of the record of which content replaced the damaged object `key`.
+    pub(crate) fn repair_record(&self, key: &str) -> String {
+        let prefix = format!("{self}/");
+        format!("{self}/mended/{}", key.strip_prefix(&prefix).unwrap_or(key))
+    }
+
+    pub(crate) fn backups(&self) -> String {
+        format!("{self}/backups")
+    }
+
+    pub(crate) fn backup(&self, id: &str) -> String {
+        format!("{self}/backups/{id}/backup")
+    }
+
+    pub(crate) fn manifest(&self, id: &str) -> String {
+        format!("{self}/backups/{id}/manifest")
+    }
+
+    pub(crate) fn part(&self, id: &str, number: usize) -> String {
+        format!("{self}/backups/{id}/parts/{number:06}")
+    }
+
+    /// The key of a part's block index.
+    pub(crate) fn index(&self, id: &str, number: usize) -> String {
+        format!("{self}/backups/{id}/index/{number:06}")
+    }
+
+    pub(crate) fn files(&self, id: &str) -> String {
+        format!("{self}/backups/{id}/files")
+    }
+
+    /// The directory with all objects of a backup.
+    pub(crate) fn backup_dir(&self, id: &str) -> String {
+        format!("{self}/backups/{id}")
+    }
+
+    pub(crate) fn keys(&self) -> String {
+        format!("{self}/keys")
+    }
+
+    pub(crate) fn pins(&self) -> String {
+        format!("{self}/pins")
+    }
+
+    pub(crate) fn pin(&self, backup: &str, name: &str) -> String {
+        format!("{self}/pins/{backup}/{name}")
+    }
+
+    pub(crate) fn tombstones(&self) -> String {
+        format!("{self}/expiring/backups")
+    }
+
+    /// The key of the marker that schedules a backup for deletion.
+    pub(crate) fn tombstone(&self, backup: &str) -> String {
+        format!("{self}/expiring/backups/{backup}")
+    }
+
+    pub(crate) fn deletion_markers(&self) -> String {
+        format!("{self}/expiring/begun")
+    }
+
+    /// The key of the marker that a backup's deletion has begun. The backup can no longer be pinned.
+    pub(crate) fn deletion_marker(&self, backup: &str) -> String {
+        format!("{self}/expiring/begun/{backup}")
+    }
+
+    pub(crate) fn wal_marks(&self) -> String {
+        format!("{self}/expiring/wal")
+    }
+
+    pub(crate) fn wal_mark(&self, name: &str) -> String {
+        format!("{self}/expiring/wal/{name}")
+    }
+
+    /// The directory for records of WAL that retention has deleted.
+    pub(crate) fn expired(&self) -> String {
+        format!("{self}/expired")
+    }
+
+    pub(crate) fn expired_record(&self, name: &str) -> String {
+        format!("{self}/expired/{name}")
+    }
+
+    pub(crate) fn discarded(&self) -> String {
+        format!("{self}/given-up")
+    }
+
+    /// The key of a record of WAL that a node discarded.
+    pub(crate) fn discarded_record(&self, name: &str) -> String {
+        format!("{self}/given-up/{name}")
+    }
+
+    pub(crate) fn dumps(&self) -> String {
+        format!("{self}/dumps")
+    }
+
+    pub(crate) fn dump(&self, id: &str) -> String {
+        format!("{self}/dumps/{id}/dump")
+    }
+
+    pub(crate) fn dump_part(&self, id: &str, number: usize) -> String {
+        format!("{self}/dumps/{id}/parts/{number:06}")
+    }
+
+    pub(crate) fn drills(&self) -> String {
+        format!("{self}/drills")
+    }
+
+    pub(crate) fn drill(&self, id: &str) -> String {
+        format!("{self}/drills/{id}")
+    }
+
+    /// The key of the object that names the incarnation that replaced this one.
+    pub(crate) fn successor(&self) -> String {
+        format!("{self}/successor")
+    }
+
+    /// Identifies the current encryption key.
+    pub(crate) fn encryption(&self) -> String {
+        format!("{self}/encryption")
+    }
+
+    pub(crate) fn owners(&self) -> String {
+        format!("{self}/owners")
+    }
+
+    /// The key of a record of which cluster owns this incarnation. The highest number is current.
+    pub(crate) fn owner(&self, number: u64) -> String {
+        format!("{self}/owners/{number:06}")
+    }
+
+    pub(crate) fn key(&self, name: &str) -> String {
+        format!("{self}/keys/{name}")
+    }
+}
+
+fn short_hash(hash: &str) -> &str {
+    hash.get(..16).unwrap_or(hash)
+}

@@ -1,0 +1,11 @@
+//! The stored form of objects: names, headers, compression, encryption and keys.
+
+pub(super) mod cipher;
+pub(super) mod codec;
+pub(super) mod encryption;
+#[cfg(test)]
+mod encryption_tests;
+pub(super) mod envelope;
+pub(super) mod keys;
+pub(super) mod layout;
+pub(super) mod rekey;

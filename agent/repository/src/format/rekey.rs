@@ -1,0 +1,177 @@
+//! Key rotation: records the new repository key, and encrypts the data keys with it.
+
+use crate::format::cipher::Secret;
+use crate::config::RepositoryConfig;
+use crate::format::encryption::{data_keys, recorded_key, seal_record};
+use crate::format::envelope::{self, Kind, Encoding};
+use crate::error::Error;
+use crate::format::keys::{self, WrappedKey};
+use crate::format::layout::IncarnationKey;
+use crate::store::Store;
+use bytes::Bytes;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The result of a key rotation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct Rekeyed {
+    /// Data keys that were encrypted with the new key.
+    pub changed: u64,
+    /// Data keys that already used the new key.
+    pub already: u64,
+}
+
+/// Replaces the key `old` with that of `config` in every incarnation. No data is rewritten. It can be interrupted and
+/// repeated: one of the two keys decrypts each data key at any moment.
+///
+/// # Errors
+/// `config` has no key, neither key decrypts a data key, or the store fails. Nothing is changed if neither key is the
+/// current one.
+pub async fn rekey(
+    config: &RepositoryConfig,
+    old: &Secret,
+    progress: impl FnMut(Rekeyed),
+) -> Result<Rekeyed, Error> {
+    rekey_in(&Store::connect(config).await?, config, old, progress).await
+}
+
+/// [`rekey`] for some incarnations only.
+///
+/// # Errors
+/// As [`rekey`].
+pub async fn rekey_only(
+    config: &RepositoryConfig,
+    incarnations: &[IncarnationKey],
+    old: &Secret,
+    progress: impl FnMut(Rekeyed),
+) -> Result<Rekeyed, Error> {
+    rotate(&Store::connect(config).await?, config, incarnations, old, progress).await
+}
+
+pub(crate) async fn rekey_in(
+    store: &Store,
+    config: &RepositoryConfig,
+    old: &Secret,
+    progress: impl FnMut(Rekeyed),
+) -> Result<Rekeyed, Error> {
+    rotate(store, config, &all_lines(store).await?, old, progress).await
+}
+
+pub(crate) async fn all_lines(store: &Store) -> Result<Vec<IncarnationKey>, Error> {
+    let mut lines = Vec::new();
+    for cluster in store.list_dirs("").await? {
+        let incarnations = store.list_dirs(&cluster).await?;
+        lines.extend(incarnations.iter().map(|it| IncarnationKey::from_parts(&cluster, it)));
+    }
+    Ok(lines)
+}
+
+struct Rotation<'a> {
+    repository: &'a str,
+    old: &'a Secret,
+    new: Secret,
+}
+
+impl Rotation<'_> {
+    /// Decrypts a data key that still needs the old key. Returns `None` if it uses the new one.
+    fn pending(&self, key: &str, wrapped: Option<&WrappedKey>) -> Result<Option<Secret>, Error> {
+        let wrapped = wrapped.ok_or_else(|| {
+            self.error(format!(
+                "data key \"{key}\" is damaged: objects encrypted with it cannot be read"
+            ))
+        })?;
+        if self.new.unwrap_key(&wrapped.wrapped, name_of(key)).is_some() {
+            return Ok(None);
+        }
+        let data = self.old.unwrap_key(&wrapped.wrapped, name_of(key));
+        data.map(Some).ok_or_else(|| {
+            self.error(format!(
+                "data key \"{key}\" is encrypted with key {}, which is neither the new key {} nor the old key {}",
+                wrapped.by,
+                self.new.id(),
+                self.old.id()
+            ))
+        })
+    }
+
+    fn seal(&self, key: &str, data: &Secret) -> Result<Bytes, Error> {
+        let name = name_of(key);
+        let sealed = keys::wrap(&self.new, data, name).and_then(|json| {
+            envelope::seal(Kind::Key, name, BTreeMap::new(), &json, None, &Encoding::plain())
+        });
+        sealed.map(Bytes::from).map_err(|why| self.error(why))
+    }
+
+    fn error(&self, why: String) -> Error {
+        Error::Key {
+            repository: self.repository.to_owned(),
+            why,
+        }
+    }
+}
+
+fn name_of(key: &str) -> &str {
+    key.rsplit('/').next().unwrap_or_default()
+}
+
+async fn rotate(
+    store: &Store,
+    config: &RepositoryConfig,
+    incarnations: &[IncarnationKey],
+    old: &Secret,
+    mut progress: impl FnMut(Rekeyed),
+) -> Result<Rekeyed, Error> {
+    let key_error = |why: String| Error::Key {
+        repository: config.name.clone(),
+        why,
+    };
+    let new = keys::load_repository_key(config).await.map_err(key_error)?.ok_or_else(|| {
+        key_error("no encryption key is configured; set the new key in the configuration".to_owned())
+    })?;
+    let new_id = new.id();
+    let rotation = Rotation {
+        repository: &config.name,
+        old,
+        new,
+    };
+
+    let mut encrypted = Vec::new();
+    for incarnation in incarnations {
+        let recorded = recorded_key(store, incarnation).await?;
+        if !recorded
+            .as_ref()
+            .is_some_and(|id| *id == new_id || *id == old.id())
+        {
+            // An earlier version wrote no record, or rotated the key without updating it.
+            let keys = data_keys(store, incarnation).await?;
+            if recorded.is_none() && keys.is_empty() {
+                continue;
+            }
+            for (key, wrapped) in &keys {
+                rotation.pending(key, wrapped.as_ref())?;
+            }
+        }
+        encrypted.push((incarnation, recorded));
+    }
+
+    let (mut done, mut unreadable) = (Rekeyed::default(), None);
+    for (incarnation, recorded) in encrypted {
+        // The record comes first, so that writers with the old key stop before the data keys are listed.
+        if recorded.as_ref() != Some(&new_id) {
+            store.replace(&incarnation.encryption(), seal_record(&new_id)?).await?;
+        }
+        for (key, wrapped) in data_keys(store, incarnation).await? {
+            progress(done);
+            match rotation.pending(&key, wrapped.as_ref()) {
+                Ok(None) => done.already += 1,
+                Ok(Some(data)) => {
+                    store.replace(&key, rotation.seal(&key, &data)?).await?;
+                    done.changed += 1;
+                }
+                // The remaining data keys must not stay behind with the old key.
+                Err(error) => unreadable = unreadable.or(Some(error)),
+            }
+        }
+    }
+    unreadable.map_or(Ok(done), Err)
+}

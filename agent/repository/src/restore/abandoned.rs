@@ -1,0 +1,334 @@
+//! Finds out whether a recovery target is in WAL that a restore or a failover has abandoned.
+//!
+//! A time identifies one timeline: the one that the cluster was on. LSNs and transaction IDs are used again after a
+//! fork, so pgctl does not guess which one is meant.
+
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::error::Error;
+use crate::wal::inventory::Inventory;
+use crate::restore::restore_plan::{RecoveryTarget, PlanError, RestoreRequest, newest_descendant};
+use crate::timestamp::format_micros;
+use crate::wal::wal_name::Segment;
+use crate::wal::wal_scan::{CLOCK_SKEW_MS, find_record};
+use crate::restore::target_search::{ReadSegment, commit_time, stops_at_record, locate};
+use agent_core::pg::{Lsn, TimelineId};
+use serde::Serialize;
+use std::fmt;
+
+/// What the operator must know about the timeline of a plan. Times are in microseconds since 1970.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum TimelineNote {
+    /// The plan follows an abandoned timeline, because the target is on it.
+    Abandoned { timeline: TimelineId },
+    /// The operator has chosen another timeline than the one that the cluster was on at the target time.
+    Bypassed { timeline: TimelineId },
+    /// The target time is after the last archived commit of this timeline, and before the first of the next.
+    AfterEnd {
+        timeline: TimelineId,
+        last_commit_us: i64,
+    },
+}
+
+impl fmt::Display for TimelineNote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TimelineNote::Abandoned { timeline } => write!(
+                f,
+                "the target is in abandoned history, so recovery follows timeline {timeline} and restores nothing \
+                 from later timelines"
+            ),
+            TimelineNote::Bypassed { timeline } => write!(
+                f,
+                "at the target time the cluster was on timeline {timeline}; its transactions after the fork are \
+                 not restored, even those before the target"
+            ),
+            TimelineNote::AfterEnd {
+                timeline,
+                last_commit_us,
+            } => write!(
+                f,
+                "the last archived commit of timeline {timeline} is from {}; any later transactions of that \
+                 timeline are not restored, even those before the target",
+                format_micros(*last_commit_us)
+            ),
+        }
+    }
+}
+
+/// The operator has to choose the timeline.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Ambiguous {
+    #[error(
+        "recovery target is ambiguous, because it occurs in abandoned history. Specify --timeline {} for that \
+         history, or --timeline {current} for the cluster's current one.",
+        .abandoned.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ")
+    )]
+    Target {
+        abandoned: Vec<TimelineId>,
+        current: TimelineId,
+    },
+    #[error(
+        "recovery target is after the last archived commit ({}) of abandoned timeline {timeline}, and before any \
+         archived commit of a later timeline. Specify --timeline {timeline} --to-lsn {last} for all archived \
+         transactions of timeline {timeline}, or --timeline {current} for the cluster's current history. If the \
+         target is recent, run pg_switch_wal() on the primary and retry.",
+        format_micros(*.last_commit_us)
+    )]
+    AfterEnd {
+        timeline: TimelineId,
+        last: Lsn,
+        last_commit_us: i64,
+        current: TimelineId,
+    },
+}
+
+/// The archived WAL of one timeline, from a position on.
+#[derive(Debug, Clone, Copy)]
+struct Branch {
+    timeline: TimelineId,
+    from: Lsn,
+}
+
+/// Where a target time is, relative to the history that a recovery follows.
+#[derive(Debug, PartialEq, Eq)]
+enum TimeLocation {
+    InHistory(Option<TimelineNote>),
+    Abandoned(TimelineId),
+    Unknown(TimelineId, Ambiguous),
+}
+
+impl Inventory {
+    fn own_branch(&self, timeline: TimelineId) -> Branch {
+        let fork = self
+            .histories
+            .get(&timeline)
+            .and_then(|history| history.switches.last());
+        Branch {
+            timeline,
+            from: fork.map_or(Lsn(0), |fork| fork.end),
+        }
+    }
+
+    /// Where the history of `current` leaves `timeline`, if that is an ancestor.
+    fn fork_from(&self, timeline: TimelineId, current: TimelineId) -> Option<Lsn> {
+        self.histories.get(&current)?.end_of(timeline)
+    }
+
+    fn segments_of(&self, branch: Branch) -> Vec<Segment> {
+        let numbers = self.segments.get(&branch.timeline).into_iter();
+        let numbers = numbers.flat_map(|numbers| numbers.range(self.segment_number(branch.from)..));
+        numbers
+            .map(|number| Segment::numbered(branch.timeline, *number, self.segment_bytes))
+            .collect()
+    }
+
+    /// The archived WAL that may be outside the history of `current`.
+    fn branches_outside(&self, current: TimelineId) -> Vec<Branch> {
+        let others = self
+            .segments
+            .keys()
+            .copied()
+            .filter(|timeline| *timeline != current);
+        let branches = others.map(|timeline| match self.fork_from(timeline, current) {
+            Some(from) => Branch { timeline, from },
+            None => self.own_branch(timeline),
+        });
+        branches
+            .filter(|branch| !self.segments_of(*branch).is_empty())
+            .collect()
+    }
+
+    /// Whether the archive may have WAL outside the history of `current`.
+    #[must_use]
+    pub fn has_wal_outside(&self, current: TimelineId) -> bool {
+        !self.branches_outside(current).is_empty()
+    }
+}
+
+/// Checks that the target is in the history that a recovery would follow by default, or that the operator has chosen.
+pub(crate) async fn check_timeline(
+    read: &ReadSegment<'_>,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    progress: &(dyn Fn(&str) + Sync),
+) -> Result<Option<TimelineNote>, PlanError> {
+    let named = backups
+        .iter()
+        .find(|backup| Some(backup.id.as_str()) == request.backup);
+    let default = named.map(|backup| newest_descendant(inventory, backup));
+    let Some(current) = request.timeline.or(default).or(inventory.newest_timeline()) else {
+        return Ok(None);
+    };
+    let branches = Branches {
+        read,
+        inventory,
+        current,
+    };
+    let unreadable = |error: Error| PlanError::TimelineUnread(error.to_string());
+    match (request.target, request.timeline) {
+        (RecoveryTarget::Time(time), None) => match branches.locate_time(*time).await.map_err(unreadable)? {
+            TimeLocation::InHistory(note) => Ok(note),
+            TimeLocation::Abandoned(timeline) => Ok(Some(TimelineNote::Abandoned { timeline })),
+            TimeLocation::Unknown(_, ambiguous) => Err(ambiguous.into()),
+        },
+        // Unreadable WAL of another timeline must not prevent this restore.
+        (RecoveryTarget::Time(time), Some(_)) => Ok(match branches.locate_time(*time).await {
+            Ok(TimeLocation::InHistory(note)) => note,
+            Ok(TimeLocation::Abandoned(timeline) | TimeLocation::Unknown(timeline, _)) => {
+                Some(TimelineNote::Bypassed { timeline })
+            }
+            Err(_) => None,
+        }),
+        (RecoveryTarget::Latest | RecoveryTarget::Immediate, _) | (_, Some(_)) => Ok(None),
+        (target, None) => {
+            let mut abandoned = branches.containing(target).await.map_err(unreadable)?;
+            abandoned.retain(|timeline| named.is_none_or(|backup| backup.can_reach(inventory, *timeline)));
+            // The current timeline will use each LSN and transaction ID too, perhaps in WAL that is not archived yet.
+            if let (RecoveryTarget::Name(_), &[timeline]) = (target, abandoned.as_slice()) {
+                let in_history = RestoreRequest {
+                    target,
+                    backup: None,
+                    timeline: Some(current),
+                };
+                let found = locate(read, backups, inventory, &in_history, progress)
+                    .await
+                    .map_err(unreadable)?;
+                if found.is_none_or(|found| found.at.is_none()) {
+                    return Ok(Some(TimelineNote::Abandoned { timeline }));
+                }
+            }
+            if abandoned.is_empty() {
+                return Ok(None);
+            }
+            Err(Ambiguous::Target { abandoned, current }.into())
+        }
+    }
+}
+
+struct Branches<'a, 'r> {
+    read: &'a ReadSegment<'r>,
+    inventory: &'a Inventory,
+    /// The timeline whose history a recovery would follow.
+    current: TimelineId,
+}
+
+impl Branches<'_, '_> {
+    async fn find<T>(
+        &self,
+        branch: Branch,
+        visit: impl Fn(Lsn, &[u8]) -> Option<T>,
+    ) -> Result<Option<T>, Error> {
+        let segments = self.inventory.segments_of(branch);
+        let visit = |at: Lsn, record: &[u8]| visit(at, record).filter(|_| at >= branch.from);
+        find_record(self.read, segments, self.inventory.segment_bytes, visit).await
+    }
+
+    /// The position of the last commit, and the latest commit time in its segment.
+    async fn last_commit(&self, branch: Branch) -> Result<Option<(Lsn, i64)>, Error> {
+        let segments = self.inventory.segments_of(branch);
+        let mut last: Option<(Lsn, i64)> = None;
+        for first in (0..segments.len()).rev() {
+            // A record can end in the next segment.
+            let pair = segments[first..].iter().take(2).copied().collect();
+            let visit = |at: Lsn, record: &[u8]| {
+                let time = commit_time(record).filter(|_| at >= branch.from)?;
+                last = Some((at, last.map_or(time, |(_, latest)| latest.max(time))));
+                None::<()>
+            };
+            find_record(self.read, pair, self.inventory.segment_bytes, visit).await?;
+            if last.is_some() {
+                break;
+            }
+        }
+        Ok(last)
+    }
+
+    /// The timeline that the cluster was on at `time`: the highest one with a commit up to then.
+    async fn timeline_at(&self, time: i64) -> Result<Option<TimelineId>, Error> {
+        let inventory = self.inventory;
+        let mut timelines = inventory.segments.iter().rev().peekable();
+        while let Some((timeline, numbers)) = timelines.next() {
+            let written = numbers
+                .first()
+                .and_then(|first| inventory.written_ms.get(&(*timeline, *first)));
+            if timelines.peek().is_none() || written.is_some_and(|ms| *ms < time / 1_000 - CLOCK_SKEW_MS) {
+                return Ok(Some(*timeline));
+            }
+            let first = self.find(inventory.own_branch(*timeline), |_, record| commit_time(record));
+            if first.await?.is_some_and(|first| first <= time) {
+                return Ok(Some(*timeline));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn locate_time(&self, time: i64) -> Result<TimeLocation, Error> {
+        let (inventory, current) = (self.inventory, self.current);
+        let Some(timeline) = self
+            .timeline_at(time)
+            .await?
+            .filter(|timeline| *timeline != current)
+        else {
+            return Ok(TimeLocation::InHistory(None));
+        };
+        let own = inventory.own_branch(timeline);
+        let fork = inventory.fork_from(timeline, current);
+        let mut last = self.last_commit(own).await?;
+        if let Some(fork) = fork {
+            // The next timeline begins with a copy of the segment with the fork, which may be the only one.
+            let number = inventory.segment_number(fork);
+            if let Some((copy, _)) = inventory.fork_segment_copy(timeline, number) {
+                let segments = vec![Segment::numbered(copy, number, inventory.segment_bytes)];
+                let visit = |at: Lsn, record: &[u8]| {
+                    let time = commit_time(record).filter(|_| at < fork)?;
+                    last = last.max(Some((at, time)));
+                    None::<()>
+                };
+                find_record(self.read, segments, inventory.segment_bytes, visit).await?;
+            }
+            if last.is_none_or(|(at, _)| at < fork) {
+                let ended = last.filter(|(_, last_commit_us)| *last_commit_us <= time);
+                let note = ended.map(|(_, last_commit_us)| TimelineNote::AfterEnd {
+                    timeline,
+                    last_commit_us,
+                });
+                return Ok(TimeLocation::InHistory(note));
+            }
+            let first_lost = self.find(Branch { timeline, from: fork }, |_, record| commit_time(record));
+            if first_lost.await?.is_some_and(|first| first > time) {
+                return Ok(TimeLocation::InHistory(None));
+            }
+        }
+        Ok(match last {
+            Some((last, last_commit_us)) if last_commit_us <= time => TimeLocation::Unknown(
+                timeline,
+                Ambiguous::AfterEnd {
+                    timeline,
+                    last,
+                    last_commit_us,
+                    current,
+                },
+            ),
+            _ => TimeLocation::Abandoned(timeline),
+        })
+    }
+
+    /// The timelines outside the history on which a recovery would find an LSN, a transaction or a restore point.
+    async fn containing(&self, target: &RecoveryTarget) -> Result<Vec<TimelineId>, Error> {
+        let mut found = Vec::new();
+        for mut branch in self.inventory.branches_outside(self.current) {
+            if let RecoveryTarget::Lsn(lsn) = target {
+                if *lsn <= branch.from {
+                    continue;
+                }
+                branch.from = *lsn;
+            }
+            let is_target =
+                |at: Lsn, record: &[u8]| stops_at_record(target, at, record)?.then_some(branch.timeline);
+            found.extend(self.find(branch, is_target).await?);
+        }
+        Ok(found)
+    }
+}

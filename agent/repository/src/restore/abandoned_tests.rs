@@ -1,0 +1,177 @@
+//! Plans for targets after two in-place restores and after failovers.
+
+use crate::restore::abandoned::{Ambiguous, TimelineNote};
+use crate::backup::backup_metadata::tests::entry;
+use crate::wal::inventory::Inventory;
+use crate::restore::restore_plan::{RestorePlan, RecoveryTarget, PlanError, RestoreRequest};
+use crate::wal::wal_name::Segment;
+use crate::wal::wal_records::tests::{SEGMENT, wal};
+use crate::restore::target_search::plan_reading;
+use crate::restore::target_search::tests::{commit, restore_point};
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
+use futures::FutureExt;
+use std::collections::BTreeMap;
+
+const BYTES: u64 = SEGMENT as u64;
+
+#[derive(Default)]
+struct Archive {
+    inventory: Inventory,
+    wal: BTreeMap<Segment, Vec<u8>>,
+}
+
+impl Archive {
+    /// Adds a timeline that forks from timeline 1 at the start of segment `first`. Each segment has one commit at the
+    /// given second, whose transaction ID is the segment number, and a restore point named after that second.
+    fn with(mut self, timeline: u32, first: u32, seconds: &[i64]) -> Archive {
+        self.inventory.segment_bytes = BYTES;
+        let timeline = TimelineId(timeline);
+        for (number, second) in (first..).zip(seconds) {
+            let segment = Segment::numbered(timeline, number.into(), BYTES);
+            let records = [
+                commit(number, second * 1_000),
+                restore_point(&format!("at {second}")),
+                restore_point(&format!("in {number}")),
+            ];
+            self.wal.insert(segment, wal(192, &records).0);
+            self.inventory.insert(segment, second * 1_000 + 500, BYTES);
+        }
+        if timeline.0 > 1 {
+            let fork = TimelineSwitch {
+                timeline: TimelineId(1),
+                end: Lsn(u64::from(first) * BYTES),
+            };
+            self.inventory
+                .histories
+                .insert(timeline, TimelineHistory::new(timeline, vec![fork]));
+        }
+        self
+    }
+
+    async fn plan(
+        &self,
+        target: RecoveryTarget,
+        backup: Option<&str>,
+        timeline: Option<u32>,
+    ) -> Result<RestorePlan, PlanError> {
+        let read = |segment: Segment| std::future::ready(Ok(self.wal.get(&segment).cloned())).boxed();
+        let request = RestoreRequest {
+            target: &target,
+            backup,
+            timeline: timeline.map(TimelineId),
+        };
+        let backups = [entry("b", 1, BYTES, BYTES + 64, 0)];
+        plan_reading(&read, &backups, &self.inventory, &request, &|_| ()).await
+    }
+}
+
+/// The first restore went back to second 20, and the second one to second 30.
+fn restored_twice() -> Archive {
+    let archive = Archive::default().with(1, 1, &[10, 20, 30, 40, 50]);
+    archive.with(2, 3, &[100, 110]).with(3, 4, &[200, 210, 220])
+}
+
+fn abandoned(timeline: u32) -> Option<TimelineNote> {
+    Some(TimelineNote::Abandoned {
+        timeline: TimelineId(timeline),
+    })
+}
+
+#[tokio::test]
+async fn a_time_selects_the_timeline_that_the_cluster_was_on() {
+    for (us, timeline, note) in [
+        (15_000_000, 1, None),
+        (39_999_999, 3, None),
+        (40_000_000, 1, abandoned(1)),
+        (105_000_000, 2, abandoned(2)),
+        (205_000_000, 3, None),
+    ] {
+        for backup in [None, Some("b")] {
+            let plan = restored_twice()
+                .plan(RecoveryTarget::Time(us), backup, None)
+                .await
+                .unwrap();
+            assert_eq!(
+                (plan.timeline.0, &plan.timeline_note),
+                (timeline, &note),
+                "{us} {backup:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_time_after_the_end_of_abandoned_wal_is_rejected() {
+    for (ms, expected) in [(60_000, 1), (150_000, 2)] {
+        let plan = restored_twice().plan(RecoveryTarget::time_ms(ms), None, None).await;
+        let Err(PlanError::Ambiguous(Ambiguous::AfterEnd { timeline, last, .. })) = plan else {
+            panic!("{plan:?}");
+        };
+        assert_eq!(timeline.0, expected);
+        let suggested = restored_twice()
+            .plan(RecoveryTarget::Lsn(last), None, Some(expected))
+            .await;
+        assert_eq!(suggested.unwrap().timeline, timeline);
+    }
+}
+
+#[tokio::test]
+async fn a_chosen_timeline_is_followed_with_a_warning() {
+    let plan = restored_twice()
+        .plan(RecoveryTarget::time_ms(45_000), None, Some(3))
+        .await
+        .unwrap();
+    let note = TimelineNote::Bypassed {
+        timeline: TimelineId(1),
+    };
+    assert_eq!((plan.timeline.0, plan.timeline_note), (3, Some(note)));
+}
+
+#[tokio::test]
+async fn a_time_during_a_failover_warns_of_unarchived_commits() {
+    let archive = Archive::default().with(1, 1, &[10, 20]).with(2, 3, &[100]);
+    let plan = archive.plan(RecoveryTarget::time_ms(25_000), None, None).await.unwrap();
+    let note = TimelineNote::AfterEnd {
+        timeline: TimelineId(1),
+        last_commit_us: 20_000_000,
+    };
+    assert_eq!((plan.timeline.0, plan.timeline_note), (2, Some(note)));
+}
+
+#[tokio::test]
+async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
+    let name = |name: &str| RecoveryTarget::Name(name.to_owned());
+    for (target, expected) in [
+        (RecoveryTarget::Lsn(Lsn(3 * BYTES + 100)), vec![2]),
+        (RecoveryTarget::Lsn(Lsn(4 * BYTES + 100)), vec![1, 2]),
+        (RecoveryTarget::Xid(4), vec![1, 2]),
+        (RecoveryTarget::Xid(5), vec![1]),
+        (name("in 5"), vec![1]),
+    ] {
+        for backup in [None, Some("b")] {
+            let error = Ambiguous::Target {
+                abandoned: expected.iter().copied().map(TimelineId).collect(),
+                current: TimelineId(3),
+            };
+            let plan = restored_twice().plan(target.clone(), backup, None).await;
+            assert_eq!(plan, Err(error.into()), "{target:?} {backup:?}");
+        }
+        let chosen = restored_twice().plan(target, None, Some(expected[0])).await;
+        assert_eq!(chosen.unwrap().timeline.0, expected[0]);
+    }
+    for (target, timeline, note) in [
+        (RecoveryTarget::Lsn(Lsn(2 * BYTES + 100)), 1, None),
+        (RecoveryTarget::Lsn(Lsn(6 * BYTES + 100)), 3, None),
+        (RecoveryTarget::Xid(6), 3, None),
+        (name("at 210"), 3, None),
+        (name("at 40"), 1, abandoned(1)),
+        (name("at 110"), 2, abandoned(2)),
+    ] {
+        let plan = restored_twice().plan(target.clone(), None, None).await.unwrap();
+        assert_eq!(
+            (plan.timeline.0, plan.timeline_note),
+            (timeline, note),
+            "{target:?}"
+        );
+    }
+}

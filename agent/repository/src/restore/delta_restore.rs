@@ -1,0 +1,341 @@
+//! Delta restore: restores over an existing data directory without rewriting the data that already matches.
+//!
+//! Files are compared by content, because sizes, timestamps and names prove nothing.
+
+use crate::restore::tablespaces::{self, TablespaceMapping};
+use agent_core::pg::SystemId;
+use nix::fcntl::{Flock, FlockArg};
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+pub(crate) const CONTROL_FILE: &str = "global/pg_control";
+/// The temporary name of the new control file until everything else is restored.
+pub(crate) const NEXT_CONTROL_FILE: &str = "global/pg_control.pgctl";
+/// Marks an unfinished restore, and holds the system identifier while there is no control file.
+pub(crate) const RESTORE_MARKER: &str = "pgctl.restoring";
+
+/// An existing file that is being restored. It is overwritten only from the first difference on.
+pub(crate) struct DeltaFile {
+    file: File,
+    /// The file has the restored content up to this offset.
+    offset: u64,
+    differs: bool,
+    kept_bytes: u64,
+    existing: Vec<u8>,
+}
+
+impl DeltaFile {
+    pub(crate) fn open(path: &Path, mode: u32) -> io::Result<DeltaFile> {
+        let file = os_account::scope(|| File::options().read(true).write(true).open(path))?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        Ok(DeltaFile {
+            file,
+            offset: 0,
+            differs: false,
+            kept_bytes: 0,
+            existing: Vec::new(),
+        })
+    }
+
+    pub(crate) fn feed(&mut self, piece: &[u8]) -> io::Result<()> {
+        if !self.differs {
+            self.existing.resize(piece.len(), 0);
+            let length = read_up_to(&mut self.file, &mut self.existing)?;
+            if self.existing[..length] == *piece {
+                self.offset += piece.len() as u64;
+                self.kept_bytes += piece.len() as u64;
+                return Ok(());
+            }
+            self.differs = true;
+            self.file.seek(SeekFrom::Start(self.offset))?;
+        }
+        self.file.write_all(piece)?;
+        self.offset += piece.len() as u64;
+        Ok(())
+    }
+
+    /// Truncates any excess old content. Returns the number of bytes that were kept.
+    pub(crate) fn finish(self) -> io::Result<u64> {
+        if self.file.metadata()?.len() > self.offset {
+            self.file.set_len(self.offset)?;
+        }
+        Ok(self.kept_bytes)
+    }
+}
+
+fn read_up_to(file: &mut File, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut length = 0;
+    while length < buffer.len() {
+        match file.read(&mut buffer[length..])? {
+            0 => break,
+            more => length += more,
+        }
+    }
+    Ok(length)
+}
+
+/// Checks that `data_dir` is an unused data directory with the identifier `system_id`. Then locks it and removes its
+/// control file, so that no server can start on it until the restore is complete.
+pub(crate) fn prepare(data_dir: &Path, system_id: SystemId, mappings: &[TablespaceMapping]) -> Result<Flock<File>, String> {
+    let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
+    if let Some(pid) = process_using(data_dir) {
+        return Err(format!(
+            "directory is in use by process {pid}; stop the server first"
+        ));
+    }
+    reject_symlinks(data_dir, &data_dir.join(tablespaces::PG_TBLSPC))?;
+    check_tablespaces(data_dir, mappings)?;
+    let (control, marker_path) = (data_dir.join(CONTROL_FILE), data_dir.join(RESTORE_MARKER));
+    let found = match os_account::read(&control) {
+        Ok(bytes) => bytes
+            .first_chunk()
+            .map(|first| SystemId(u64::from_le_bytes(*first))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => os_account::read_to_string(&marker_path)
+            .ok()
+            .and_then(|text| text.trim().parse().ok())
+            .map(SystemId),
+        Err(error) => return Err(failed(&control, error)),
+    };
+    match found {
+        Some(found) if found == system_id => {}
+        Some(found) => {
+            return Err(format!(
+                "data directory has system identifier {found}, but the backup has {system_id}; restore into \
+                 an empty directory"
+            ));
+        }
+        None => {
+            return Err(
+                "directory is neither empty nor a data directory; restore into an empty directory".to_owned(),
+            );
+        }
+    }
+    let lock = begin(data_dir, system_id)?;
+    match os_account::remove_file(&control) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(&control, error)),
+        Err(_) => {}
+        // Otherwise a power loss could leave the old control file with new pages.
+        Ok(()) => flush_directory(control.parent().unwrap_or(data_dir))?,
+    }
+    // Remove only the links. Their targets may belong to another server.
+    for (link, _) in tablespace_links(data_dir) {
+        if !mappings
+            .iter()
+            .any(|mapping| link == link_path(data_dir, mapping) && is_linked(data_dir, mapping))
+        {
+            os_account::remove_file(&link).map_err(|error| failed(&link, error))?;
+        }
+    }
+    Ok(lock)
+}
+
+/// Marks the directory as an unfinished restore. The returned lock excludes concurrent restores.
+pub(crate) fn begin(data_dir: &Path, system_id: SystemId) -> Result<Flock<File>, String> {
+    let marker_path = data_dir.join(RESTORE_MARKER);
+    let failed = |error: io::Error| format!("could not write file \"{}\": {error}", marker_path.display());
+    let open = || {
+        File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&marker_path)
+    };
+    let file = os_account::scope(open).map_err(failed)?;
+    let mut file = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
+        nix::Error::EWOULDBLOCK => "another restore is writing to this directory".to_owned(),
+        errno => failed(errno.into()),
+    })?;
+    let text = format!("{system_id}\n");
+    file.write_all(text.as_bytes())
+        .and_then(|()| file.set_len(text.len() as u64))
+        .and_then(|()| file.sync_all())
+        .map_err(failed)?;
+    flush_directory(data_dir)?;
+    Ok(file)
+}
+
+/// Whether `directory` contains a restore that did not finish. The next restore into it continues that one.
+#[must_use]
+pub fn is_interrupted(directory: &Path) -> bool {
+    directory.join(RESTORE_MARKER).is_file() && !directory.join(CONTROL_FILE).exists()
+}
+
+fn flush_directory(directory: &Path) -> Result<(), String> {
+    os_account::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(|error| format!("could not flush \"{}\": {error}", directory.display()))
+}
+
+fn link_path(data_dir: &Path, mapping: &TablespaceMapping) -> PathBuf {
+    data_dir.join(tablespaces::PG_TBLSPC).join(mapping.oid.to_string())
+}
+
+pub(crate) fn is_linked(data_dir: &Path, mapping: &TablespaceMapping) -> bool {
+    let target = link_path(data_dir, mapping).canonicalize();
+    target.is_ok_and(|target| mapping.to.canonicalize().is_ok_and(|to| to == target))
+}
+
+/// Returns each link in `pg_tblspc`, with its target if that exists.
+fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, Option<PathBuf>)> {
+    let entries = fs::read_dir(data_dir.join(tablespaces::PG_TBLSPC))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let links = entries.map(|entry| entry.path()).filter(|path| path.is_symlink());
+    links
+        .map(|link| (link.clone(), link.canonicalize().ok()))
+        .collect()
+}
+
+/// A tablespace is overwritten only if the directory links to it and no running server does. The others must be empty.
+fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), String> {
+    let (linked, new): (Vec<TablespaceMapping>, Vec<TablespaceMapping>) =
+        mappings.iter().cloned().partition(|mapping| is_linked(data_dir, mapping));
+    tablespaces::check(data_dir, &new)?;
+    for mapping in linked {
+        let location = mapping.to.canonicalize().ok();
+        let uses = |cwd: &Path| {
+            tablespace_links(cwd)
+                .iter()
+                .any(|(_, target)| *target == location)
+        };
+        if let Some(pid) = find_process_by_cwd(uses) {
+            return Err(format!(
+                "tablespace {0} at \"{1}\" is in use by process {pid}; stop that server, or choose another \
+                 location with --tablespace-map {0}=DIR",
+                mapping.oid,
+                mapping.to.display()
+            ));
+        }
+        reject_symlinks(&mapping.to, Path::new(""))?;
+    }
+    Ok(())
+}
+
+/// Flushes all restored files, then renames the control file into place. After a power loss, a server therefore cannot
+/// start on incomplete data.
+pub(crate) fn finish(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), String> {
+    let flush_error = |path: &Path| format!("could not flush \"{}\"", path.display());
+    // A tablespace may be on a separate file system. Flushing a file system again is cheap.
+    for path in std::iter::once(data_dir).chain(mappings.iter().map(|path| path.to.as_path())) {
+        os_account::open(path)
+            .and_then(|dir| Ok(nix::unistd::syncfs(dir)?))
+            .map_err(|error| format!("{}: {error}", flush_error(path)))?;
+    }
+    let control = data_dir.join(CONTROL_FILE);
+    os_account::rename(data_dir.join(NEXT_CONTROL_FILE), &control)
+        .map_err(|error| format!("{NEXT_CONTROL_FILE}: {error}"))?;
+    flush_directory(control.parent().unwrap_or(data_dir))?;
+    os_account::remove_file(data_dir.join(RESTORE_MARKER)).map_err(|error| format!("{RESTORE_MARKER}: {error}"))
+}
+
+/// Returns a process that uses the data directory. PostgreSQL processes have it as their working directory.
+fn process_using(data_dir: &Path) -> Option<i32> {
+    let data_dir = data_dir.canonicalize().ok()?;
+    find_process_by_cwd(|cwd| cwd == data_dir)
+}
+
+/// Returns another process whose working directory satisfies `predicate`.
+fn find_process_by_cwd(predicate: impl Fn(&Path) -> bool) -> Option<i32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    let own_pid = i32::try_from(std::process::id()).ok();
+    pids.find(|pid| {
+        Some(*pid) != own_pid && fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| predicate(&cwd))
+    })
+}
+
+/// Rejects symbolic links, except directly in `allowed`, so that the restore cannot write or remove files outside the
+/// directory.
+fn reject_symlinks(dir: &Path, allowed: &Path) -> Result<(), String> {
+    let failed = |error: io::Error| format!("{}: {error}", dir.display());
+    for entry in fs::read_dir(dir).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        if entry.file_name() == tablespaces::LOST_AND_FOUND {
+            continue;
+        }
+        let kind = entry.file_type().map_err(failed)?;
+        if kind.is_symlink() && dir != allowed {
+            return Err(format!(
+                "\"{}\" is a symbolic link: delta restore does not follow links other than those \
+                 to tablespaces; restore into an empty directory",
+                entry.path().display()
+            ));
+        }
+        if kind.is_dir() {
+            reject_symlinks(&entry.path(), allowed)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delta_file_gets_new_content_and_keeps_matching_prefix() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("f");
+        let wanted: Vec<u8> = (0..10_000_u32).map(|at| (at % 251) as u8).collect();
+        let change = |at: usize| {
+            let mut other = wanted.clone();
+            other[at] ^= 1;
+            other
+        };
+        let longer = [wanted.as_slice(), b"more"].concat();
+        let cases: [(&str, Vec<u8>, u64); 7] = [
+            ("the same", wanted.clone(), 10_000),
+            ("nothing", Vec::new(), 0),
+            ("its first byte differs", change(0), 0),
+            ("a byte in the middle differs", change(5_500), 5_000),
+            ("its last byte differs", change(9_999), 9_000),
+            ("it is longer", longer, 10_000),
+            ("it is shorter", wanted[..2_500].to_vec(), 2_000),
+        ];
+        for (case, existing, kept_bytes) in cases {
+            fs::write(&path, existing).expect("written");
+            let mut delta_file = DeltaFile::open(&path, 0o600).expect("opens");
+            for piece in wanted.chunks(1_000) {
+                delta_file.feed(piece).expect("taken");
+            }
+            assert_eq!(delta_file.finish().expect("ends"), kept_bytes, "{case}");
+            assert!(fs::read(&path).expect("there") == wanted, "{case}");
+        }
+    }
+
+    #[test]
+    fn accepts_only_unused_directory_with_same_system_id() {
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let into = temp_dir.path().join("data");
+        fs::create_dir_all(into.join("global")).expect("folders");
+        let control = |id: u64| fs::write(into.join(CONTROL_FILE), [&id.to_le_bytes()[..], b"rest"].concat());
+        let refused = |case: &str| prepare(&into, SystemId(7), &[]).expect_err(case);
+        assert!(refused("nobody's").contains("neither empty"));
+        control(8).expect("written");
+        assert!(refused("another system's").contains("system identifier 8"));
+        control(7).expect("written");
+        let mut process = std::process::Command::new("sleep")
+            .arg("600")
+            .current_dir(&into)
+            .spawn()
+            .expect("a process");
+        let begun = std::time::Instant::now();
+        while process_using(&into).is_none() {
+            assert!(begun.elapsed().as_secs() < 20, "it does not start");
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
+        assert!(refused("in use").contains("stop the server"));
+        process.kill().expect("ended");
+        process.wait().expect("gone");
+        std::os::unix::fs::symlink("/tmp", into.join("pg_wal")).expect("a link");
+        assert!(refused("a link").contains("is a symbolic link"));
+        fs::remove_file(into.join("pg_wal")).expect("removed");
+        prepare(&into, SystemId(7), &[]).expect("taken");
+        assert!(!into.join(CONTROL_FILE).exists(), "an unfinished restore must not be startable");
+        prepare(&into, SystemId(7), &[]).expect("an interrupted restore resumes");
+        prepare(&into, SystemId(8), &[]).expect_err("the marker has another system identifier");
+    }
+}

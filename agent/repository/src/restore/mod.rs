@@ -1,0 +1,420 @@
+//! Restores a base backup, and the backups that it depends on, into a data directory.
+
+pub(super) mod abandoned;
+#[cfg(test)]
+mod abandoned_tests;
+pub(super) mod delta_restore;
+pub(super) mod recovery;
+pub(super) mod recovery_setup;
+pub(super) mod restore_estimate;
+pub(super) mod restore_plan;
+pub(super) mod staging;
+pub(super) mod tablespace_records;
+pub(super) mod tablespaces;
+#[cfg(test)]
+mod tablespaces_tests;
+pub(super) mod target_search;
+pub(super) mod write_thread;
+
+use crate::backup::blocks::{self, Seed};
+use crate::backup::backup_metadata::{BackupMetadata, combined_hash};
+use crate::store::early_flush::EarlyFlush;
+use crate::error::Error;
+use crate::backup::incremental::{self, IncrementalFile};
+use crate::format::layout::IncarnationKey;
+use crate::restore::delta_restore::{self, CONTROL_FILE, DeltaFile, NEXT_CONTROL_FILE};
+use crate::repository::Repository;
+use crate::restore::tablespaces::{self, TablespaceLinks, TablespaceMapping};
+use crate::backup::tar::{Entry, EntryKind, Visitor};
+use crate::restore::write_thread::WriteThread;
+use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// The number of parts fetched ahead.
+const PREFETCH_PARTS: usize = 3;
+/// The maximum chain length. A longer chain is assumed to be a cycle.
+const CHAIN_MAX: usize = 10_000;
+
+/// The number of files and bytes restored.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct RestoreStats {
+    pub files: u64,
+    pub bytes: u64,
+    /// The bytes that were available locally and did not need restoring.
+    pub kept_bytes: u64,
+}
+
+/// The destination of a restore.
+#[derive(Debug, Clone)]
+pub struct Destination<'a> {
+    /// An existing directory. It must be empty or contain an interrupted restore, unless `delta` is set.
+    pub data_dir: &'a Path,
+    pub mappings: &'a [TablespaceMapping],
+    /// `data_dir` may be a data directory of the same cluster. Its matching blocks stay, and everything else is replaced.
+    pub delta: bool,
+    pub seed: Option<Seed>,
+}
+
+/// Restores `backup` with the backups that it depends on. All content is verified before it is written. The control
+/// file comes last, so no server can start on an interrupted restore. `prepare_recovery` is called before that, to configure the
+/// recovery.
+///
+/// # Errors
+/// Fails if the destination is not usable, an object is missing or damaged, or a file cannot be written.
+pub async fn restore(
+    repository: &Repository,
+    backup: &BackupMetadata,
+    mut destination: Destination<'_>,
+    mut progress: impl FnMut(u64),
+    prepare_recovery: impl FnOnce(&Path) -> Result<(), String>,
+) -> Result<RestoreStats, Error> {
+    let Destination { data_dir, mappings, .. } = destination;
+    let refused = |why: String| Error::Refused {
+        name: format!(
+            "cannot restore backup \"{}\" into \"{}\"",
+            backup.id,
+            data_dir.display()
+        ),
+        why,
+    };
+    let unmapped = backup
+        .tablespaces
+        .iter()
+        .find(|tablespace| mappings.iter().all(|mapping| mapping.oid != tablespace.oid));
+    if let Some(tablespace) = unmapped {
+        return Err(refused(format!(
+            "no location specified for tablespace {}",
+            tablespace.oid
+        )));
+    }
+    let chain = read_chain(repository, backup).await?;
+    // A restore that was killed at its very start leaves only its marker, possibly empty.
+    let mut entries = fs::read_dir(data_dir).map_err(Error::file("read", data_dir))?;
+    let is_empty = entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == delta_restore::RESTORE_MARKER));
+    let lock = if is_empty {
+        tablespaces::check(data_dir, mappings).and_then(|()| delta_restore::begin(data_dir, backup.system_id))
+    } else if destination.delta || delta_restore::is_interrupted(data_dir) {
+        delta_restore::prepare(data_dir, backup.system_id, mappings)
+    } else {
+        Err("directory is not empty".to_owned())
+    };
+    let _lock = lock.map_err(refused)?;
+    destination.delta = !is_empty;
+    os_account::set_permissions(data_dir, Permissions::from_mode(0o700))
+        .map_err(Error::file("set permissions of", data_dir))?;
+    let links = TablespaceLinks::create(data_dir, mappings).map_err(refused)?;
+
+    let mut restored = None;
+    if chain.iter().all(|entry| entry.blocks.is_some()) {
+        match blocks::restore(repository, &chain, &destination, &mut progress).await {
+            // Tar archives can be restored without their indexes.
+            Err(Error::Missing { key, .. } | Error::Damaged { key, .. })
+                if !key.contains("/parts/") && !chain.iter().any(BackupMetadata::is_packed) =>
+            {
+                destination.delta = true;
+            }
+            result => restored = Some(result?),
+        }
+    }
+    let stats = match restored {
+        Some(stats) => stats,
+        None => extract_archives(repository, &chain, &destination, links, progress).await?,
+    };
+    prepare_recovery(data_dir).map_err(refused)?;
+    // Flushing can block for a long time.
+    let (owned_dir, mappings) = (data_dir.to_owned(), mappings.to_vec());
+    let finished = tokio::task::spawn_blocking(move || delta_restore::finish(&owned_dir, &mappings)).await;
+    finished
+        .unwrap_or_else(|error| Err(error.to_string()))
+        .map_err(refused)?;
+    Ok(stats)
+}
+
+/// Calls [`restore`] without `delta` and `seed`.
+pub async fn restore_into(
+    repository: &Repository,
+    backup: &BackupMetadata,
+    data_dir: &Path,
+    mappings: &[TablespaceMapping],
+    progress: impl FnMut(u64),
+    prepare_recovery: impl FnOnce(&Path) -> Result<(), String>,
+) -> Result<RestoreStats, Error> {
+    let (delta, seed) = (false, None);
+    restore(
+        repository,
+        backup,
+        Destination {
+            data_dir,
+            mappings,
+            delta,
+            seed,
+        },
+        progress,
+        prepare_recovery,
+    )
+    .await
+}
+
+/// Calls [`restore`] with `delta`.
+pub async fn restore_delta(
+    repository: &Repository,
+    backup: &BackupMetadata,
+    data_dir: &Path,
+    mappings: &[TablespaceMapping],
+    progress: impl FnMut(u64),
+    prepare_recovery: impl FnOnce(&Path) -> Result<(), String>,
+) -> Result<RestoreStats, Error> {
+    let (delta, seed) = (true, None);
+    restore(
+        repository,
+        backup,
+        Destination {
+            data_dir,
+            mappings,
+            delta,
+            seed,
+        },
+        progress,
+        prepare_recovery,
+    )
+    .await
+}
+
+/// Extracts the tar archives of `chain` in order, without using block indexes.
+async fn extract_archives(
+    repository: &Repository,
+    chain: &[BackupMetadata],
+    destination: &Destination<'_>,
+    mut links: TablespaceLinks,
+    mut progress: impl FnMut(u64),
+) -> Result<RestoreStats, Error> {
+    let (data_dir, mappings, is_delta) = (destination.data_dir, destination.mappings, destination.delta);
+    let mut stats = RestoreStats::default();
+    let mut parent: Option<&BackupMetadata> = None;
+    for (index, entry) in chain.iter().enumerate() {
+        let failed = |why: String| Error::Refused {
+            name: format!("backup \"{}\"", entry.id),
+            why,
+        };
+        let extractor = Extractor {
+            data_dir: data_dir.to_owned(),
+            is_delta: is_delta && index == 0,
+            is_incremental: index > 0,
+            is_last: index + 1 == chain.len(),
+            open: None,
+            links,
+            listed: link_paths(data_dir, mappings),
+            changed: BTreeSet::new(),
+            flush: EarlyFlush::start()
+                .map_err(|error| failed(format!("could not start flush thread: {error}")))?,
+            stats: RestoreStats::default(),
+        };
+        let extractor = extract_archive(repository, entry, extractor, &mut progress).await?;
+        if let Some(parent) = parent {
+            incremental::check_parent(data_dir, parent).map_err(failed)?;
+            incremental::remove_all_but(data_dir, &extractor.listed).map_err(failed)?;
+            if extractor.is_last {
+                incremental::convert_to_full(data_dir, &extractor.changed).map_err(failed)?;
+            }
+        }
+        // Flushing can block.
+        let flush = extractor.flush;
+        tokio::task::spawn_blocking(move || flush.finish())
+            .await
+            .unwrap_or_else(|error| Err(error.into()))
+            .map_err(|error| failed(format!("could not flush restored files to disk: {error}")))?;
+        if extractor.is_delta {
+            incremental::remove_all_but(data_dir, &extractor.listed).map_err(failed)?;
+        }
+        links = extractor.links;
+        stats.files = extractor.stats.files;
+        stats.bytes += extractor.stats.bytes;
+        stats.kept_bytes += extractor.stats.kept_bytes;
+        parent = Some(entry);
+    }
+    Ok(stats)
+}
+
+/// Returns the paths of the tablespace links, which must not be removed.
+fn link_paths(data_dir: &Path, mappings: &[TablespaceMapping]) -> BTreeSet<PathBuf> {
+    let dir = data_dir.join(tablespaces::PG_TBLSPC);
+    mappings
+        .iter()
+        .map(|mapping| dir.join(mapping.oid.to_string()))
+        .collect()
+}
+
+/// Reads the metadata of the backup's ancestors. Returns the chain, starting with the full backup.
+async fn read_chain(repository: &Repository, backup: &BackupMetadata) -> Result<Vec<BackupMetadata>, Error> {
+    let incarnation = IncarnationKey::new(&backup.cluster, backup.system_id);
+    let mut chain = vec![backup.clone()];
+    while let Some(parent) = chain.last().and_then(|entry| entry.parent.clone()) {
+        if chain.len() > CHAIN_MAX {
+            return Err(repository.damaged(&incarnation.backup(&backup.id), "incremental backup depends on itself"));
+        }
+        chain.push(repository.read_json(&incarnation.backup(&parent)).await?);
+    }
+    chain.reverse();
+    Ok(chain)
+}
+
+async fn extract_archive(
+    repository: &Repository,
+    backup: &BackupMetadata,
+    extractor: Extractor,
+    progress: &mut impl FnMut(u64),
+) -> Result<Extractor, Error> {
+    let incarnation = IncarnationKey::new(&backup.cluster, backup.system_id);
+    let fetches = (0..backup.parts.len()).map(|number| {
+        let key = incarnation.part(&backup.id, number);
+        async move {
+            let (header, content) = repository.read(&key).await?;
+            if header.hash != backup.parts[number].hash {
+                return Err(repository.damaged(&key, "part does not match the backup metadata"));
+            }
+            Ok(content)
+        }
+    });
+    if combined_hash(&backup.parts) != backup.hash {
+        let key = incarnation.backup(&backup.id);
+        return Err(repository.damaged(&key, "part list does not match the hash of the backup"));
+    }
+    let failed = |why: String| Error::Refused {
+        name: format!("backup \"{}\"", backup.id),
+        why,
+    };
+    let mut parts = futures::stream::iter(fetches).buffered(PREFETCH_PARTS);
+    let writer = WriteThread::spawn(extractor)
+        .map_err(|error| failed(format!("could not start writer thread: {error}")))?;
+    while let Some(content) = parts.try_next().await? {
+        let bytes = content.len() as u64;
+        if !writer.write(content).await {
+            break;
+        }
+        progress(bytes);
+    }
+    writer.finish().await.map_err(failed)
+}
+
+struct Extractor {
+    data_dir: PathBuf,
+    /// The destination may already have files.
+    is_delta: bool,
+    is_incremental: bool,
+    is_last: bool,
+    open: Option<OutputFile>,
+    links: TablespaceLinks,
+    /// The destination path of every entry in the archive.
+    listed: BTreeSet<PathBuf>,
+    /// The files that the archive has as `INCREMENTAL.` files.
+    changed: BTreeSet<String>,
+    flush: EarlyFlush,
+    stats: RestoreStats,
+}
+
+enum OutputFile {
+    New(File),
+    Delta(DeltaFile),
+    Incremental(IncrementalFile),
+    /// The control file of any archive but the last, or a file in a tablespace that was dropped later.
+    Skipped,
+}
+
+impl Extractor {
+    fn begin_file(&mut self, entry: &Entry) -> Result<OutputFile, String> {
+        if (entry.path == CONTROL_FILE && !self.is_last) || self.links.is_skipped(&entry.path) {
+            return Ok(OutputFile::Skipped);
+        }
+        if let Some(name) = incremental::target_path(&entry.path).filter(|_| self.is_incremental) {
+            let path = self.data_dir.join(&name);
+            let changed = IncrementalFile::open(&path, entry.mode & 0o700)?;
+            self.listed.insert(path);
+            self.changed.insert(name);
+            return Ok(OutputFile::Incremental(changed));
+        }
+        let path = match entry.path.as_str() {
+            // Under its real name, the control file would let the server start before recovery is configured and extra
+            // files are removed.
+            CONTROL_FILE => self.data_dir.join(NEXT_CONTROL_FILE),
+            path => self.data_dir.join(path),
+        };
+        let create_error = |error: std::io::Error| format!("could not create file \"{}\": {error}", path.display());
+        if self.is_delta && path.is_file() {
+            let existing = DeltaFile::open(&path, entry.mode & 0o700).map_err(create_error)?;
+            self.listed.insert(path);
+            return Ok(OutputFile::Delta(existing));
+        }
+        if let Some(dir) = path.parent() {
+            os_account::create_dir_all(dir).map_err(create_error)?;
+        }
+        if self.is_incremental && path.exists() {
+            os_account::remove_file(&path).map_err(create_error)?;
+        }
+        let mut options = File::options();
+        options.write(true).create_new(true).mode(entry.mode & 0o700);
+        let file = os_account::scope(|| options.open(&path)).map_err(create_error)?;
+        self.listed.insert(path);
+        Ok(OutputFile::New(file))
+    }
+}
+
+impl Visitor for Extractor {
+    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+        match &entry.kind {
+            EntryKind::Directory if self.links.is_skipped(&entry.path) => {}
+            EntryKind::Directory => {
+                let path = self.data_dir.join(&entry.path);
+                let create_error = |error: std::io::Error| {
+                    format!("could not create directory \"{}\": {error}", path.display())
+                };
+                os_account::create_dir_all(&path).map_err(create_error)?;
+                os_account::set_permissions(&path, Permissions::from_mode(0o700)).map_err(create_error)?;
+                self.listed.insert(path);
+            }
+            EntryKind::Link(to) => self.links.record_link(&entry.path, to)?,
+            EntryKind::File => self.open = Some(self.begin_file(entry)?),
+        }
+        Ok(())
+    }
+
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
+        match self.open.as_mut().ok_or("unexpected data outside a tar entry")? {
+            OutputFile::New(file) => {
+                file.write_all(piece)
+                    .map_err(|error| format!("could not write file \"{}\": {error}", entry.path))?;
+                self.flush.record_write(file, piece.len() as u64);
+            }
+            OutputFile::Delta(existing) => existing
+                .feed(piece)
+                .map_err(|error| format!("could not write file \"{}\": {error}", entry.path))?,
+            OutputFile::Incremental(incremental) => incremental
+                .feed(piece)
+                .map_err(|error| format!("{}: {error}", entry.path))?,
+            OutputFile::Skipped => {}
+        }
+        self.stats.bytes += piece.len() as u64;
+        Ok(())
+    }
+
+    fn end(&mut self, entry: &Entry) -> Result<(), String> {
+        if let Some(target) = self.open.take() {
+            match target {
+                OutputFile::Incremental(incremental) => incremental
+                    .finish()
+                    .map_err(|error| format!("{}: {error}", entry.path))?,
+                OutputFile::Delta(existing) => {
+                    self.stats.kept_bytes += existing
+                        .finish()
+                        .map_err(|error| format!("{}: {error}", entry.path))?;
+                }
+                OutputFile::New(_) | OutputFile::Skipped => {}
+            }
+            self.stats.files += 1;
+        }
+        Ok(())
+    }
+}

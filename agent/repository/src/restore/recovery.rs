@@ -1,0 +1,514 @@
+//! Serves archived WAL to a restored server according to its recovery plan, which is stored in its data directory.
+//!
+//! Invariant: a file is reported as missing only if the plan allows it. PostgreSQL takes a missing file for the end of
+//! the archive, and would be promoted without the rest of its WAL.
+
+use crate::error::Error;
+use crate::wal::inventory::{Inventory, SegmentRange};
+use crate::format::layout::IncarnationKey;
+use crate::restore::restore_plan::{RestorePlan, RecoveryTarget};
+use crate::repository::Repository;
+use crate::restore::tablespace_records::{TablespaceScan, parse_split_record, scan_segment};
+use crate::restore::tablespaces;
+use crate::wal::FetchedWal;
+use crate::wal::wal_check::{WalDamage, OpenRecord, check_continuation, check_records};
+use crate::wal::wal_name::{Segment, WalName};
+use agent_core::pg::{Lsn, TimelineId};
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+
+/// A file in the data directory that holds the unfinished last record of the segment served last.
+const OPEN_RECORD_FILE: &str = "pgctl.open-record";
+
+/// The expensive part of [`RecoveryPlan::validate_segment`], which depends only on the segment and can be done in advance.
+pub(crate) struct SegmentScan {
+    found: TablespaceScan,
+    records: Result<Option<OpenRecord>, WalDamage>,
+}
+
+/// The part of a restore plan that determines which WAL a recovering server gets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryPlan {
+    /// The ID of the repository that the restore was planned with.
+    pub repository_id: String,
+    pub cluster: String,
+    pub incarnation: String,
+    pub segment_bytes: u64,
+    /// The timeline to recover along and its ancestors, if their history files were archived.
+    pub timelines: Vec<TimelineId>,
+    /// The WAL ranges to replay, oldest first.
+    pub spans: Vec<SegmentRange>,
+    /// All segments up to this one were archived when the plan was made.
+    pub reach: (TimelineId, u64),
+    /// Whether there was more WAL after `reach`, beyond a gap.
+    pub hole_beyond: bool,
+    /// Set if the segment after `reach` must be taken from a later timeline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<ForkSegment>,
+    /// The restore is temporary, and must write nothing outside its own directory.
+    #[serde(default)]
+    pub throw_away: bool,
+    /// There is no recovery target. The server would mistake damaged WAL for the end of the archive, and start
+    /// accepting writes.
+    #[serde(default)]
+    pub to_the_end: bool,
+    /// The backup's start. Earlier WAL is not read.
+    #[serde(default)]
+    pub start: Option<Lsn>,
+    /// The fork position of each timeline that has ended. The segment that contains it is incomplete.
+    #[serde(default)]
+    pub ends: Vec<(TimelineId, Lsn)>,
+}
+
+/// Locates the last segment of an old timeline in the first segment of a later one, which begins with a copy of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForkSegment {
+    pub number: u64,
+    pub timeline: TimelineId,
+    /// The fork position. WAL from here on belongs to the later timeline.
+    pub end: Lsn,
+}
+
+/// The meaning of a missing file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Absence {
+    /// The file must exist, so its absence is an error.
+    Unexpected,
+    /// The file may be absent, because the archive ends before it.
+    EndOfArchive,
+    /// The file is not in this recovery's timeline history, so it is not even looked up.
+    OutsideHistory,
+}
+
+impl RecoveryPlan {
+    /// Derives the recovery plan from a restore plan.
+    #[must_use]
+    pub fn from_plan(plan: &RestorePlan, repository: &Repository, incarnation: &IncarnationKey, inventory: &Inventory) -> RecoveryPlan {
+        let ancestors = inventory
+            .histories
+            .get(&plan.timeline)
+            .map(|history| history.switches.iter().map(|switch| switch.timeline));
+        let timelines = ancestors.into_iter().flatten().chain([plan.timeline]);
+        // Timelines can predate the archive. The server needs no ancestor's history file.
+        let timelines = timelines.filter(|timeline| inventory.histories.contains_key(timeline));
+        let switches = inventory.histories.values().flat_map(|history| &history.switches);
+        let next = plan.reach_at.1 + 1;
+        let copy = Some(plan.timeline)
+            .filter(|timeline| plan.reach_at.0 == *timeline)
+            .and_then(|timeline| inventory.fork_segment_copy(timeline, next));
+        RecoveryPlan {
+            repository_id: repository.id().to_owned(),
+            cluster: incarnation.cluster().to_owned(),
+            incarnation: incarnation.incarnation().to_owned(),
+            segment_bytes: inventory.segment_bytes,
+            timelines: timelines.collect(),
+            spans: plan.spans.clone(),
+            reach: plan.reach_at,
+            hole_beyond: !plan.holes.is_empty(),
+            copy: copy.map(|(timeline, end)| ForkSegment {
+                number: next,
+                timeline,
+                end,
+            }),
+            throw_away: false,
+            to_the_end: plan.target == RecoveryTarget::Latest,
+            start: Some(plan.start),
+            ends: switches.map(|switch| (switch.timeline, switch.end)).collect(),
+        }
+    }
+
+    /// Fetches a file. Returns `None` only if the server may safely treat it as nonexistent. A segment must pass
+    /// [`RecoveryPlan::validate_segment`] before it is given to the server.
+    ///
+    /// # Errors
+    /// After any error, recovery must fail instead of ending normally.
+    pub async fn fetch(&self, repository: &Repository, name: WalName) -> Result<Option<FetchedWal>, Error> {
+        if repository.id() != self.repository_id {
+            return Err(Error::WrongRepository {
+                repository: repository.name().to_owned(),
+                why: "this restore was planned with a different repository".to_owned(),
+            });
+        }
+        let absence = self.absence(name);
+        if absence == Absence::OutsideHistory {
+            return Ok(None);
+        }
+        let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
+        match repository.get_wal(&incarnation, name).await {
+            Ok(fetched) => Ok(Some(fetched)),
+            Err(error) if error.is_missing() && absence == Absence::EndOfArchive => {
+                self.fetch_fork_segment(repository, &incarnation, name).await
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Fetches the fork segment from the later timeline, and zeroes everything after the fork.
+    async fn fetch_fork_segment(
+        &self,
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        name: WalName,
+    ) -> Result<Option<FetchedWal>, Error> {
+        let bytes = self.segment_bytes.max(1);
+        let (WalName::Segment(segment), Some(copy)) = (name, self.copy) else {
+            return Ok(None);
+        };
+        if (segment.timeline, segment.number(bytes)) != (self.reach.0, copy.number) {
+            return Ok(None);
+        }
+        let other = Segment::numbered(copy.timeline, copy.number, bytes);
+        let mut fetched = repository.get_wal(incarnation, WalName::Segment(other)).await?;
+        let valid_bytes = usize::try_from(copy.end.0 % bytes).unwrap_or(usize::MAX);
+        fetched.content.iter_mut().skip(valid_bytes).for_each(|byte| *byte = 0);
+        Ok(Some(fetched))
+    }
+
+    /// Rejects a segment whose replay in the data directory `data_dir` would create a tablespace in a forbidden location.
+    /// Call this only when the server requests the segment, because earlier WAL can change the result.
+    ///
+    /// # Errors
+    /// Returns [`Error::Refused`] with the location and the conflict, or if damaged WAL would end the recovery early.
+    pub async fn validate_segment(
+        &self,
+        repository: &Repository,
+        segment: Segment,
+        content: &[u8],
+        data_dir: &Path,
+    ) -> Result<(), Error> {
+        self.validate_scanned(repository, segment, content, self.scan(segment, content), data_dir)
+            .await
+    }
+
+    pub(crate) fn scan(&self, segment: Segment, content: &[u8]) -> SegmentScan {
+        SegmentScan {
+            found: scan_segment(content),
+            records: check_records(segment.start(self.segment_bytes.max(1)), content, None),
+        }
+    }
+
+    pub(crate) async fn validate_scanned(
+        &self,
+        repository: &Repository,
+        segment: Segment,
+        content: &[u8],
+        SegmentScan { found, records }: SegmentScan,
+        data_dir: &Path,
+    ) -> Result<(), Error> {
+        self.reject_damage(segment, content, records, data_dir)?;
+        let mut created = found.created;
+        if let Some(beginning) = found.cut_off {
+            let next = Segment::numbered(
+                segment.timeline,
+                segment.number(self.segment_bytes.max(1)) + 1,
+                self.segment_bytes.max(1),
+            );
+            let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
+            match repository.get_wal(&incarnation, WalName::Segment(next)).await {
+                Ok(next) => created.extend(parse_split_record(&beginning, &next.content)),
+                // Either recovery never reaches the end of the record, or that WAL is not archived yet and the
+                // cluster's tablespaces were set aside together with it.
+                Err(error) if error.is_missing() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        for tablespace in created {
+            tablespaces::check_replayed_creation(data_dir, tablespace.oid, &tablespace.location, self.throw_away).map_err(|why| {
+                Error::Refused {
+                    name: segment.to_string(),
+                    why,
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Rejects a segment with damaged records in a recovery without a target. With a target, PostgreSQL itself fails if
+    /// the WAL ends before it.
+    fn reject_damage(
+        &self,
+        segment: Segment,
+        content: &[u8],
+        records: Result<Option<OpenRecord>, WalDamage>,
+        data_dir: &Path,
+    ) -> Result<(), Error> {
+        let bytes = self.segment_bytes.max(1);
+        let number = segment.number(bytes);
+        if !self.to_the_end || self.copy.is_some_and(|copy| copy.number == number) {
+            return Ok(());
+        }
+        let path = data_dir.join(OPEN_RECORD_FILE);
+        let stored = os_account::read(&path).ok();
+        let stored = stored.and_then(|json| serde_json::from_slice::<(TimelineId, OpenRecord)>(&json).ok());
+        let precedes = |timeline| {
+            self.spans
+                .iter()
+                .any(|span| span.contains(timeline, number.saturating_sub(1)))
+        };
+        let before = stored
+            .filter(|(timeline, _)| precedes(*timeline))
+            .map(|(_, open)| open);
+        let is_unread = |at: Lsn| {
+            let is_past = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
+            // A timeline can continue after a fork, for example after an in-place restore.
+            let is_last = number >= self.reach.1;
+            self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(is_past))
+        };
+        match check_continuation(segment.start(bytes), content, before, records) {
+            Ok(None) => Ok(()),
+            Err(damage) if is_unread(damage.at) => Ok(()),
+            Ok(Some(open)) => {
+                let json = serde_json::json!((segment.timeline, open)).to_string();
+                os_account::write(&path, json).map_err(Error::file("write", &path))
+            }
+            Err(damage) => Err(Error::Refused {
+                name: segment.to_string(),
+                why: format!(
+                    "{damage}. Recovery stops here, because it could not reach the end of the archive. Restore from another \
+                     repository or a later backup, or accept the loss with a target before {}",
+                    damage.at
+                ),
+            }),
+        }
+    }
+
+    /// Returns whether a missing `segment` marks the regular end of this recovery.
+    #[must_use]
+    pub fn ends_before(&self, segment: Segment) -> bool {
+        segment.timeline == self.reach.0 && self.absence_of_segment(segment) == Absence::EndOfArchive
+    }
+
+    /// Returns up to `limit` segments that recovery will request after `segment`, among those archived when the plan was
+    /// made.
+    #[must_use]
+    pub fn next_segments(&self, segment: Segment, limit: usize) -> Vec<Segment> {
+        let (timeline, reach) = self.reach;
+        let number = segment.number(self.segment_bytes.max(1));
+        let contains_segment = |span: &SegmentRange| span.contains(segment.timeline, number);
+        let Some(at) = self.spans.iter().position(contains_segment) else {
+            return Vec::new();
+        };
+        let reached = self.spans.iter().position(|span| span.contains(timeline, reach));
+        let reachable = self.spans.iter().take(reached.map_or(0, |last| last + 1));
+        reachable
+            .skip(at)
+            .flat_map(|span| {
+                let last = if span.timeline == timeline {
+                    reach
+                } else {
+                    span.last
+                };
+                (span.first..=last).map(|next| (span.timeline, next))
+            })
+            .filter(|(next_timeline, next)| *next_timeline != segment.timeline || *next > number)
+            .take(limit)
+            .map(|(next_timeline, next)| Segment::numbered(next_timeline, next, self.segment_bytes.max(1)))
+            .collect()
+    }
+
+    fn absence(&self, name: WalName) -> Absence {
+        match name {
+            WalName::Segment(segment) => self.absence_of_segment(segment),
+            // Timeline 1 has no history file. The timelines in this recovery's history must have one. The server probes
+            // later ones only to find a free number.
+            WalName::History(TimelineId(1)) => Absence::EndOfArchive,
+            WalName::History(timeline) if self.timelines.contains(&timeline) => Absence::Unexpected,
+            WalName::History(_) | WalName::Label(..) => Absence::EndOfArchive,
+            WalName::Partial(_) => Absence::OutsideHistory,
+        }
+    }
+
+    fn absence_of_segment(&self, segment: Segment) -> Absence {
+        let number = segment.number(self.segment_bytes.max(1));
+        let of_timeline = |span: &&SegmentRange| span.timeline == segment.timeline;
+        let contains_number = |span: &&SegmentRange| (span.first..=span.last).contains(&number);
+        if !self.spans.iter().filter(of_timeline).any(|span| contains_number(&span)) {
+            return Absence::OutsideHistory;
+        }
+        let (timeline, reach) = self.reach;
+        if number <= reach {
+            Absence::Unexpected
+        } else if segment.timeline < timeline || self.hole_beyond {
+            // More WAL follows, so ending here would lose it.
+            Absence::Unexpected
+        } else {
+            Absence::EndOfArchive
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::RepositoryConfig;
+    use crate::wal::page_header::tests::{MIB, segment_file};
+    use crate::wal::{WalSource, WalFileContent};
+    use agent_core::pg::SystemId;
+    use std::sync::Arc;
+
+    fn order() -> RecoveryPlan {
+        let span = |timeline, first, last| SegmentRange {
+            timeline: TimelineId(timeline),
+            first,
+            last,
+        };
+        RecoveryPlan {
+            repository_id: "r".to_owned(),
+            cluster: "demo".to_owned(),
+            incarnation: "1".to_owned(),
+            segment_bytes: 1 << 20,
+            timelines: vec![TimelineId(1), TimelineId(3)],
+            spans: vec![span(1, 4, 9), span(3, 10, u64::MAX)],
+            reach: (TimelineId(3), 12),
+            hole_beyond: false,
+            copy: None,
+            throw_away: false,
+            to_the_end: false,
+            start: None,
+            ends: Vec::new(),
+        }
+    }
+
+    #[tokio::test]
+    async fn fork_segment_comes_from_next_timeline_with_tail_zeroed() {
+        let config = RepositoryConfig::directory("near", "/");
+        let opened = Repository::from_store_with_config(&config, Arc::<object_store::memory::InMemory>::default()).await;
+        let repository = opened.expect("opens");
+        let incarnation = IncarnationKey::new("demo", SystemId(77));
+        let segment = |timeline, number| Segment::numbered(TimelineId(timeline), number, MIB);
+        let first = segment(3, 10);
+        let content = segment_file(first, 77, 9);
+        let file = WalFileContent::check(WalName::Segment(first), SystemId(77), content.clone());
+        let source = WalSource {
+            incarnation: incarnation.clone(),
+            node: "n1".to_owned(),
+            epoch: 1,
+            now: String::new(),
+            diverged: false,
+        };
+        let put = repository.put_wal(&file.expect("a segment"), &source).await;
+        put.expect("is put");
+        let (valid_bytes, end) = (500, Lsn(10 * MIB + 500));
+        let order = RecoveryPlan {
+            repository_id: repository.id().to_owned(),
+            incarnation: incarnation.incarnation().to_owned(),
+            timelines: vec![TimelineId(1)],
+            spans: vec![SegmentRange {
+                timeline: TimelineId(1),
+                first: 4,
+                last: u64::MAX,
+            }],
+            reach: (TimelineId(1), 9),
+            copy: Some(ForkSegment {
+                number: 10,
+                timeline: TimelineId(3),
+                end,
+            }),
+            ..order()
+        };
+        let fetch = async |number| {
+            let fetched = order
+                .fetch(&repository, WalName::Segment(segment(1, number)))
+                .await;
+            fetched.expect("an answer").map(|fetched| fetched.content)
+        };
+        let got = fetch(10).await.expect("a copy");
+        assert_eq!(got.len(), content.len());
+        assert_eq!(got[..valid_bytes], content[..valid_bytes]);
+        assert!(got[valid_bytes..].iter().all(|byte| *byte == 0), "WAL after the fork must be zeroed");
+        assert_eq!(fetch(11).await, None, "the timeline ends at the fork");
+    }
+
+    #[test]
+    fn damage_after_a_fork_is_tolerated_only_in_the_last_segment() {
+        let mut content = crate::wal::wal_check::tests::wal(5 * MIB, 77, &[104]).0[..1 << 20].to_vec();
+        content[5_000] ^= 1;
+        let (segment, data_dir) = (
+            Segment::numbered(TimelineId(1), 5, MIB),
+            tempfile::tempdir().expect("a directory"),
+        );
+        for (last, is_tolerated) in [(5, true), (9, false)] {
+            let order = RecoveryPlan {
+                to_the_end: true,
+                reach: (TimelineId(1), last),
+                ends: vec![(TimelineId(1), Lsn(4 * MIB))],
+                ..order()
+            };
+            let result = order.reject_damage(
+                segment,
+                &content,
+                order.scan(segment, &content).records,
+                data_dir.path(),
+            );
+            assert_eq!(result.is_ok(), is_tolerated, "{result:?}");
+        }
+    }
+
+    #[test]
+    fn next_segments_stay_within_the_plan() {
+        let segment = |timeline, number| Segment::numbered(TimelineId(timeline), number, 1 << 20);
+        let next = |plan: &RecoveryPlan, timeline, number| plan.next_segments(segment(timeline, number), 4);
+        let order = order();
+        assert_eq!(
+            next(&order, 1, 4),
+            [segment(1, 5), segment(1, 6), segment(1, 7), segment(1, 8)]
+        );
+        assert_eq!(
+            next(&order, 1, 8),
+            [segment(1, 9), segment(3, 10), segment(3, 11), segment(3, 12)],
+            "across the fork, and not beyond the reach"
+        );
+        for (timeline, number, case) in [(3, 12, "the last"), (3, 13, "beyond"), (1, 10, "behind the fork")] {
+            assert_eq!(next(&order, timeline, number), [], "{case}");
+        }
+        let short = RecoveryPlan {
+            reach: (TimelineId(1), 6),
+            ..order
+        };
+        assert_eq!(
+            next(&short, 1, 4),
+            [segment(1, 5), segment(1, 6)],
+            "a hole follows"
+        );
+    }
+
+    #[test]
+    fn classifies_missing_files() {
+        let order = order();
+        let segment =
+            |timeline, number| WalName::Segment(Segment::numbered(TimelineId(timeline), number, 1 << 20));
+        let history = |timeline| WalName::History(TimelineId(timeline));
+        use Absence::{OutsideHistory, EndOfArchive, Unexpected};
+        for (name, expected, case) in [
+            (segment(1, 4), Unexpected, "the first one"),
+            (segment(1, 9), Unexpected, "the last one before the fork"),
+            (
+                segment(3, 9),
+                OutsideHistory,
+                "the server tries the newest timeline first",
+            ),
+            (
+                segment(1, 10),
+                OutsideHistory,
+                "beyond the fork, however much of it is there",
+            ),
+            (segment(2, 8), OutsideHistory, "another line"),
+            (segment(3, 12), Unexpected, "the last one that was there"),
+            (segment(3, 13), EndOfArchive, "the end of the archive"),
+            (history(1), EndOfArchive, "the first timeline has none"),
+            (history(3), Unexpected, "the line's own"),
+            (history(4), EndOfArchive, "a number that is free"),
+        ] {
+            assert_eq!(order.absence(name), expected, "{case}");
+        }
+        let with_gap = RecoveryPlan {
+            hole_beyond: true,
+            ..order
+        };
+        assert_eq!(
+            with_gap.absence(segment(3, 13)),
+            Unexpected,
+            "more WAL follows the gap"
+        );
+    }
+}

@@ -1,0 +1,256 @@
+//! Prepares a restored data directory for recovery. `pgctl restore` and restore drills both use this module, so a
+//! drill fails where a restore would.
+//!
+//! The server's account cannot read `node.toml`, and never receives a repository's key or credentials. It reads an
+//! unencrypted directory repository directly if the file modes allow that. Otherwise the WAL is copied into the data
+//! directory.
+
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::config::RepositoryConfig;
+use crate::error::Error;
+use crate::wal::inventory::Inventory;
+use crate::format::layout::{IncarnationKey, MARKER};
+use crate::restore::restore_plan::{RestorePlan, RecoveryTarget};
+use crate::restore::recovery::RecoveryPlan;
+use crate::repository::Repository;
+use crate::timestamp;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+/// Files of the server that was backed up.
+const FILES_TO_REMOVE: [&str; 4] = [
+    "standby.signal",
+    "recovery.signal",
+    "postmaster.pid",
+    "pgctl.pass",
+];
+const RECOVERY_PLAN_FILE: &str = "pgctl.recovery.json";
+/// The file that an agent generates. Overrides in this file disappear if an agent takes the directory over.
+const AGENT_SETTINGS: &str = "pgctl.conf";
+/// Directory in the data directory. `recovery_end_command` removes it.
+const HANDOVER_DIR: &str = "pgctl-recovery";
+/// The first server version with `recovery_prefetch`.
+const PREFETCH_VERSION: u32 = 150_000;
+
+/// The recovery of one restored data directory.
+#[derive(Clone, Copy)]
+pub struct RecoverySetup<'a> {
+    pub data: &'a Path,
+    pub config: &'a RepositoryConfig,
+    pub repository: &'a Repository,
+    pub incarnation: &'a IncarnationKey,
+    pub inventory: &'a Inventory,
+    pub plan: &'a RestorePlan,
+    pub backup: &'a BackupMetadata,
+    /// See [`RecoveryPlan::throw_away`].
+    pub is_temporary: bool,
+}
+
+impl RecoverySetup<'_> {
+    /// Whether [`RecoverySetup::hand_over`] has started in `data` and did not finish.
+    #[must_use]
+    pub fn is_interrupted(data: &Path) -> bool {
+        data.join(HANDOVER_DIR).is_dir()
+            && data.join("recovery.signal").exists()
+            && !handover_config(data).exists()
+    }
+
+    fn order(&self) -> RecoveryPlan {
+        RecoveryPlan {
+            throw_away: self.is_temporary,
+            ..RecoveryPlan::from_plan(self.plan, self.repository, self.incarnation, self.inventory)
+        }
+    }
+
+    /// Writes the configuration of a server that neither archives WAL nor streams from a primary; `settings` take
+    /// precedence. The server runs `pgctl` with `config_file`, or else with the file that [`RecoverySetup::hand_over`]
+    /// writes. Returns the certificate file whose absence turned SSL off, if any.
+    ///
+    /// # Errors
+    /// A file could not be read or written.
+    pub fn configure(
+        &self,
+        pgctl: &Path,
+        config_file: Option<&Path>,
+        settings: Vec<(&'static str, String)>,
+    ) -> Result<Option<String>, Error> {
+        for path in FILES_TO_REMOVE.map(|name| self.data.join(name)) {
+            ignore_not_found(os_account::remove_file(&path)).map_err(Error::file("remove", &path))?;
+        }
+        let read = |name: &str| {
+            let path = self.data.join(name);
+            ignore_not_found(os_account::read(&path)).map_err(Error::file("read", &path))
+        };
+        let write = |name: &str, content: &[u8]| {
+            let path = self.data.join(name);
+            os_account::write(&path, content).map_err(Error::file("write", &path))
+        };
+        let order = serde_json::to_vec_pretty(&self.order()).map_err(io::Error::other);
+        write(
+            RECOVERY_PLAN_FILE,
+            &order.map_err(Error::file("write", &self.data.join(RECOVERY_PLAN_FILE)))?,
+        )?;
+
+        // The target of an earlier recovery would be a second one, which the server rejects.
+        let old = read("postgresql.auto.conf")?.unwrap_or_default();
+        let lines = old.split_inclusive(|byte| *byte == b'\n');
+        let kept = lines.filter(|text_line| !text_line.trim_ascii_start().starts_with(b"recovery_target"));
+        let mut text: Vec<u8> = kept.flatten().copied().collect();
+        text.extend(b"\n# Written by pgctl restore.\n");
+        let mut all = self.settings(pgctl, config_file);
+        all.retain(|(name, _)| settings.iter().all(|(other, _)| other != name));
+        for (name, value) in all.into_iter().chain(settings) {
+            text.extend(format!("{name} = {}\n", pg_quote::setting(&value)).bytes());
+        }
+        write("postgresql.auto.conf", &text)?;
+
+        let mut unreadable = None;
+        if let Some(mut text) = read(AGENT_SETTINGS)? {
+            let old = String::from_utf8_lossy(&text).into_owned();
+            // Certificates are stored outside the data directory, and the server does not start without them.
+            let files = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"];
+            let mut files = files.into_iter().filter_map(|name| value_of(&old, name));
+            unreadable = files
+                .find(|file| os_account::open(self.data.join(file)).is_err())
+                .map(str::to_owned);
+            if unreadable.is_some() {
+                text.extend(b"ssl = 'off'\n");
+            }
+            if value_of(&old, "recovery_min_apply_delay").is_some() {
+                text.extend(b"recovery_min_apply_delay = '0'\n");
+            }
+            if config_file.is_none() {
+                text.extend(format!("recovery_end_command = 'rm -rf {HANDOVER_DIR}'\n").bytes());
+            }
+            write(AGENT_SETTINGS, &text)?;
+        }
+        write("recovery.signal", b"")?;
+        Ok(unreadable)
+    }
+
+    fn settings(&self, pgctl: &Path, config_file: Option<&Path>) -> Vec<(&'static str, String)> {
+        let quoted = |path: &Path| pg_quote::wal_command_word(&path.to_string_lossy());
+        let restore_command = format!(
+            "{} wal get --order {} --config {} --repository {} %f %p",
+            quoted(pgctl),
+            quoted(&self.data.join(RECOVERY_PLAN_FILE)),
+            quoted(config_file.unwrap_or(&handover_config(self.data))),
+            quoted(Path::new(&self.config.name))
+        );
+        let data_path = |name: &str| self.data.join(name).display().to_string();
+        let mut all = vec![
+            ("restore_command", restore_command),
+            ("archive_mode", "off".to_owned()),
+            ("archive_command", String::new()),
+            ("primary_conninfo", String::new()),
+            ("primary_slot_name", String::new()),
+            ("synchronous_standby_names", String::new()),
+            ("hba_file", data_path("pg_hba.conf")),
+            ("ident_file", data_path("pg_ident.conf")),
+            ("log_directory", "log".to_owned()),
+        ];
+        all.extend(self.plan.target_settings(self.inventory));
+        all
+    }
+
+    /// The repository's directory, if the server's account can fetch WAL from it without any secret.
+    fn readable_path(&self) -> Option<&Path> {
+        let path = self.config.path.as_deref().filter(|_| !self.config.encrypts())?;
+        let wal = path
+            .join(self.incarnation.cluster())
+            .join(self.incarnation.incarnation())
+            .join("wal");
+        (os_account::open(path.join(MARKER)).is_ok() && os_account::open(wal).is_ok()).then_some(path)
+    }
+
+    /// Whether [`RecoverySetup::hand_over`] copies the WAL.
+    #[must_use]
+    pub fn copies_wal(&self) -> bool {
+        self.readable_path().is_none()
+    }
+
+    /// Gives the server's account access to the WAL. Returns the number of segments that were copied.
+    ///
+    /// # Errors
+    /// Required WAL is missing or damaged, or a file could not be written.
+    pub async fn hand_over(&self) -> Result<u64, Error> {
+        let directory = self.data.join(HANDOVER_DIR);
+        // The backup contains one if its cluster was bootstrapped from an unfinished recovery.
+        ignore_not_found(os_account::remove_dir_all(&directory)).map_err(Error::file("remove", &directory))?;
+        os_account::create_dir_all(&directory).map_err(Error::file("create", &directory))?;
+        let readable = self.readable_path();
+        let config = RepositoryConfig::directory(&self.config.name, readable.unwrap_or(&directory));
+        let mut copied = 0;
+        if readable.is_none() {
+            let (order, target) = (self.order(), &self.plan.target);
+            copied =
+                Box::pin(order.stage(self.repository, self.inventory, target, self.backup.stop, &config))
+                    .await?;
+            // The prefetcher reads any number of nearly empty segments beyond the target, and would stop at the end
+            // of the copy.
+            if *target != RecoveryTarget::Latest && self.backup.server_version >= PREFETCH_VERSION {
+                let path = self.data.join(AGENT_SETTINGS);
+                os_account::scope(|| File::options().append(true).create(true).open(&path))
+                    .and_then(|mut file| writeln!(file, "recovery_prefetch = 'off'"))
+                    .map_err(Error::file("write", &path))?;
+            }
+        }
+        // Written last: without this file, an interrupted copy cannot be used for a recovery.
+        let path = handover_config(self.data);
+        let file = BTreeMap::from([("archive", BTreeMap::from([("repositories", [config])]))]);
+        toml::to_string(&file)
+            .map_err(io::Error::other)
+            .and_then(|text| os_account::write(&path, text))
+            .map_err(Error::file("write", &path))?;
+        Ok(copied)
+    }
+}
+
+impl RestorePlan {
+    /// The server settings that select the recovery target and its timeline.
+    #[must_use]
+    pub fn target_settings(&self, inventory: &Inventory) -> Vec<(&'static str, String)> {
+        // The server rejects a timeline number without a history file. Such a timeline is the backup's own.
+        let has_history = self.timeline.0 == 1 || inventory.histories.contains_key(&self.timeline);
+        let timeline = if has_history {
+            self.timeline.to_string()
+        } else {
+            "current".to_owned()
+        };
+        let target = match &self.target {
+            RecoveryTarget::Latest => None,
+            RecoveryTarget::Immediate => Some(("recovery_target", "immediate".to_owned())),
+            RecoveryTarget::Time(us) => Some(("recovery_target_time", timestamp::format_micros(*us))),
+            RecoveryTarget::Lsn(lsn) => Some(("recovery_target_lsn", lsn.to_string())),
+            RecoveryTarget::Xid(xid) => Some(("recovery_target_xid", xid.to_string())),
+            RecoveryTarget::Name(name) => Some(("recovery_target_name", name.clone())),
+        };
+        target
+            .into_iter()
+            .chain([("recovery_target_timeline", timeline)])
+            .collect()
+    }
+}
+
+/// The file that `restore_command` reads instead of `node.toml`.
+fn handover_config(data: &Path) -> PathBuf {
+    data.join(HANDOVER_DIR).join("repository.toml")
+}
+
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+fn value_of<'a>(settings: &'a str, name: &str) -> Option<&'a str> {
+    let mut settings = settings.lines().filter_map(|text_line| text_line.split_once('='));
+    settings
+        .rfind(|(key, _)| key.trim() == name)?
+        .1
+        .split('\'')
+        .nth(1)
+}

@@ -1,0 +1,589 @@
+//! Plans a restore: chooses the backup, the timeline and the WAL to replay, or explains why the target is unreachable.
+//! Planning performs no I/O.
+
+use crate::restore::abandoned::{Ambiguous, TimelineNote};
+use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
+use crate::wal::inventory::{WalGap, Inventory, SegmentRange};
+use crate::timestamp::show_briefly;
+use crate::restore::target_search::TargetLocation;
+use agent_core::pg::{Lsn, TimelineId};
+use serde::Serialize;
+
+/// The point at which recovery stops.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RecoveryTarget {
+    /// The end of the archive.
+    Latest,
+    /// The end of the backup.
+    Immediate,
+    /// Microseconds since 1970.
+    #[serde(serialize_with = "crate::timestamp::serialize_as_ms")]
+    Time(i64),
+    Lsn(Lsn),
+    Xid(u64),
+    /// A restore point.
+    Name(String),
+}
+
+impl RecoveryTarget {
+    /// A time in milliseconds since 1970.
+    #[must_use]
+    pub fn time_ms(ms: i64) -> RecoveryTarget {
+        RecoveryTarget::Time(ms.saturating_mul(1_000))
+    }
+}
+
+/// A restore request. `backup` and `timeline` are set if the operator has chosen them.
+#[derive(Debug, Clone, Copy)]
+pub struct RestoreRequest<'a> {
+    pub target: &'a RecoveryTarget,
+    pub backup: Option<&'a str>,
+    pub timeline: Option<TimelineId>,
+}
+
+/// The backup, timeline and WAL that a restore will use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RestorePlan {
+    pub backup: String,
+    /// The LSN at which replay begins.
+    #[serde(skip)]
+    pub start: Lsn,
+    pub target: RecoveryTarget,
+    /// The LSN of the target transaction or restore point, if it was searched for and found in the archive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target_at: Option<Lsn>,
+    pub timeline: TimelineId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeline_note: Option<TimelineNote>,
+    /// The WAL to replay, oldest first. The last range is open and ends where the archive does.
+    pub spans: Vec<SegmentRange>,
+    /// The name of the last segment before any gap.
+    pub reach: String,
+    /// That segment's timeline and number. Recovery must not end before it, except at its target.
+    pub reach_at: (TimelineId, u64),
+    /// When that segment was archived, in Unix milliseconds.
+    pub reach_ms: Option<i64>,
+    /// The maximum number of segments to replay.
+    pub segments: u64,
+    /// The gaps in this timeline history after `reach`.
+    pub holes: Vec<WalGap>,
+}
+
+/// The reason why a restore cannot be planned.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    #[error("repository has no completed backup")]
+    NoBackup,
+    #[error("backup \"{0}\" does not exist or is not finished; see \"pgctl backup list\"")]
+    NoSuchBackup(String),
+    #[error("incremental backup \"{0}\" depends on a backup that no longer exists; choose another backup")]
+    BrokenChain(String),
+    #[error("backup \"{id}\" is not complete: WAL {first} to {last} is not archived")]
+    Incomplete { id: String, first: String, last: String },
+    #[error("no complete backup ended before {target}; the oldest one ended at {oldest}")]
+    TooEarly { target: String, oldest: String },
+    #[error("timeline {to} does not descend from backup \"{backup}\" (timeline {from})")]
+    NotInHistory {
+        backup: String,
+        from: TimelineId,
+        to: TimelineId,
+    },
+    #[error(
+        "WAL archive has a gap before the recovery target: segments {first} to {last} are missing, so \
+         recovery cannot continue past {reach}. Restore from a backup after the gap, or to a target before \
+         it."
+    )]
+    Gap {
+        first: String,
+        last: String,
+        reach: String,
+    },
+    #[error("WAL archive does not reach {target}: its last segment is {reach}")]
+    TooLate { target: String, reach: String },
+    #[error(
+        "WAL archive contains no commit after {target}, so recovery cannot determine where to stop. The \
+         last segment, {reach}, was archived at {until}. Omit the target to recover all archived WAL, or \
+         retry after the next segment is archived (run pg_switch_wal() on the primary)."
+    )]
+    TargetNotArchived {
+        target: String,
+        reach: String,
+        until: String,
+    },
+    #[error(
+        "no complete backup is in the history of timeline {newest}, the cluster's newest. The newest \
+         backup, \"{backup}\", is on abandoned timeline {timeline}. To restore that timeline, specify \
+         --timeline {timeline}."
+    )]
+    AllBackupsAbandoned {
+        newest: TimelineId,
+        backup: String,
+        timeline: TimelineId,
+    },
+    #[error(
+        "could not search archived WAL for the recovery target: {0}; specify the starting backup with \
+         --backup"
+    )]
+    SearchFailed(String),
+    #[error("could not determine the timeline of the recovery target: {0}; specify it with --timeline")]
+    TimelineUnread(String),
+    #[error(transparent)]
+    Ambiguous(#[from] Ambiguous),
+}
+
+/// Chooses a backup and the WAL to replay. `backup` and `timeline` override the automatic choice.
+///
+/// # Errors
+/// Explains why the restore is impossible, and suggests an alternative.
+pub fn plan(
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    target: &RecoveryTarget,
+    backup: Option<&str>,
+    timeline: Option<TimelineId>,
+) -> Result<RestorePlan, PlanError> {
+    let request = RestoreRequest {
+        target,
+        backup,
+        timeline,
+    };
+    plan_with_location(backups, inventory, &request, None)
+}
+
+/// Like `plan()`, with the target's location from a search of the archived WAL.
+pub(crate) fn plan_with_location(
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    location: Option<TargetLocation>,
+) -> Result<RestorePlan, PlanError> {
+    let chosen = choose_backup(backups, inventory, request, location)?;
+    if chain(backups, &chosen.id).is_none() {
+        return Err(PlanError::BrokenChain(chosen.id.clone()));
+    }
+    if let Some(gap) = chosen.missing_wal(inventory).first() {
+        return Err(PlanError::Incomplete {
+            id: chosen.id.clone(),
+            first: gap.first.clone(),
+            last: gap.last.clone(),
+        });
+    }
+    let timeline = request
+        .timeline
+        .unwrap_or_else(|| newest_descendant(inventory, chosen));
+    let from = chosen.start_timeline(inventory);
+    let spans = Some(chosen)
+        .filter(|chosen| chosen.can_reach(inventory, timeline))
+        .and_then(|chosen| inventory.recovery_ranges(from, chosen.start, timeline))
+        .ok_or_else(|| PlanError::NotInHistory {
+            backup: chosen.id.clone(),
+            from: chosen.timeline,
+            to: timeline,
+        })?;
+    let reach_at = inventory.last_reachable_segment(&spans).ok_or_else(|| PlanError::Incomplete {
+        id: chosen.id.clone(),
+        first: inventory.segment_name(from, inventory.segment_number(chosen.start)),
+        last: inventory.segment_name(from, inventory.segment_number(chosen.start)),
+    })?;
+    let holes = gaps_in_ranges(inventory, &spans);
+    let plan = RestorePlan {
+        backup: chosen.id.clone(),
+        start: chosen.start,
+        target: request.target.clone(),
+        target_at: location
+            .and_then(|location| location.at)
+            .filter(|_| matches!(request.target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_))),
+        timeline,
+        timeline_note: None,
+        reach: inventory.segment_name(reach_at.0, reach_at.1),
+        reach_at,
+        reach_ms: inventory.written_ms.get(&reach_at).copied(),
+        segments: reach_at.1 + 1 - inventory.segment_number(chosen.start),
+        spans,
+        holes,
+    };
+    check_target_reachable(&plan, inventory)?;
+    Ok(match request.timeline {
+        Some(_) => plan,
+        None => narrow_to_target_timeline(plan, inventory, chosen, location),
+    })
+}
+
+/// Rejects a plan whose recovery would end before its target.
+fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(), PlanError> {
+    let gap = plan.holes.first();
+    let crosses_gap = match &plan.target {
+        RecoveryTarget::Immediate => false,
+        // "Latest" includes all archived WAL.
+        RecoveryTarget::Latest => true,
+        // A target that was not located may be anywhere, so assume that it is after the gap.
+        RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => plan
+            .target_at
+            .is_none_or(|at| inventory.segment_number(at) > plan.reach_at.1),
+        RecoveryTarget::Lsn(lsn) => inventory.segment_number(*lsn) > plan.reach_at.1,
+        // A time after the last reachable segment was archived may be inside the gap.
+        RecoveryTarget::Time(at) => plan.reach_ms.is_none_or(|reach| at / 1_000 > reach),
+    };
+    if let (Some(gap), true) = (gap, crosses_gap) {
+        return Err(PlanError::Gap {
+            first: gap.first.clone(),
+            last: gap.last.clone(),
+            reach: plan.reach.clone(),
+        });
+    }
+    // The server stops at the first commit after the target time, and fails if there is none.
+    if let (RecoveryTarget::Time(at), Some(until)) = (&plan.target, plan.reach_ms)
+        && at / 1_000 > until
+    {
+        return Err(PlanError::TargetNotArchived {
+            target: show_briefly(*at),
+            reach: plan.reach.clone(),
+            until: crate::timestamp::format_millis(until),
+        });
+    }
+    if let RecoveryTarget::Lsn(lsn) = &plan.target
+        && inventory.segment_number(*lsn) > plan.reach_at.1
+    {
+        return Err(PlanError::TooLate {
+            target: lsn.to_string(),
+            reach: plan.reach.clone(),
+        });
+    }
+    Ok(())
+}
+
+fn choose_backup<'a>(
+    backups: &'a [BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    location: Option<TargetLocation>,
+) -> Result<&'a BackupMetadata, PlanError> {
+    if let Some(id) = request.backup {
+        let named = backups.iter().find(|entry| entry.id == id);
+        return named.ok_or_else(|| PlanError::NoSuchBackup(id.to_owned()));
+    }
+    if backups.is_empty() {
+        return Err(PlanError::NoBackup);
+    }
+    // A newer backup may be on an abandoned timeline, which must never be restored by accident.
+    let followed = request.timeline.or(inventory.newest_timeline());
+    let is_in_history = |entry: &&BackupMetadata| followed.is_none_or(|to| entry.can_reach(inventory, to));
+    let complete = complete_backups(backups, inventory);
+    let newest_complete = complete.last().copied();
+    let complete: Vec<&BackupMetadata> = complete.into_iter().filter(is_in_history).collect();
+    let Some(oldest) = complete.first() else {
+        let newest = &backups[backups.len() - 1];
+        let missing = newest.missing_wal(inventory);
+        return Err(match (missing.first(), request.timeline, newest_complete.zip(followed)) {
+            (_, None, Some((newest_complete, newest))) => PlanError::AllBackupsAbandoned {
+                newest,
+                backup: newest_complete.id.clone(),
+                timeline: newest_complete.timeline,
+            },
+            (Some(gap), ..) => PlanError::Incomplete {
+                id: newest.id.clone(),
+                first: gap.first.clone(),
+                last: gap.last.clone(),
+            },
+            (None, Some(to), _) => PlanError::NotInHistory {
+                backup: newest.id.clone(),
+                from: newest.timeline,
+                to,
+            },
+            (None, None, None) => PlanError::NoBackup,
+        });
+    };
+    let newest_before = |fits: &dyn Fn(&BackupMetadata) -> bool, target: String| {
+        let before = complete.iter().rev().find(|entry| fits(entry)).copied();
+        before.ok_or_else(|| PlanError::TooEarly {
+            target,
+            oldest: format!("{} ({})", oldest.stop, crate::timestamp::format_millis(oldest.ended_ms)),
+        })
+    };
+    match (request.target, location.and_then(|location| location.at)) {
+        (RecoveryTarget::Time(at), _) => newest_before(&|entry| entry.ended_ms <= at / 1_000, show_briefly(*at)),
+        (RecoveryTarget::Lsn(lsn), _) => newest_before(&|entry| entry.stop <= *lsn, lsn.to_string()),
+        (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), Some(at)) => {
+            newest_before(&|entry| entry.stop <= at, format!("the recovery target at {at}"))
+        }
+        // A target that is not in the archive can only have been written later.
+        _ => newest_before(&|_| true, String::new()),
+    }
+}
+
+/// Returns the highest timeline that descends from the backup, which is the one that the cluster used last.
+pub(crate) fn newest_descendant(inventory: &Inventory, backup: &BackupMetadata) -> TimelineId {
+    let newest = inventory
+        .histories
+        .keys()
+        .rev()
+        .find(|to| backup.can_reach(inventory, **to));
+    newest.copied().unwrap_or(backup.timeline)
+}
+
+/// Switches the plan to the timeline that contains its target, if that is known and precedes the planned timeline. If
+/// recovery ends before its target timeline begins, PostgreSQL writes a history in which that timeline ends before it
+/// starts. A server that follows such a history would replay abandoned WAL.
+fn narrow_to_target_timeline(
+    plan: RestorePlan,
+    inventory: &Inventory,
+    backup: &BackupMetadata,
+    location: Option<TargetLocation>,
+) -> RestorePlan {
+    let history = inventory.histories.get(&plan.timeline);
+    let mut switches = history.into_iter().flat_map(|history| &history.switches);
+    let ends_on = match (&plan.target, location) {
+        (RecoveryTarget::Immediate, _) => Some((backup.timeline, Lsn(backup.stop.0.saturating_sub(1)))),
+        (_, Some(location)) => location.at.map(|at| (location.timeline, at)),
+        // Without a search, a segment that contains a fork is attributed to the later timeline.
+        (RecoveryTarget::Lsn(lsn), None) => switches
+            .find(|switch| inventory.segment_number(*lsn) < inventory.segment_number(switch.end))
+            .map(|switch| (switch.timeline, *lsn)),
+        _ => None,
+    };
+    let Some((timeline, at)) = ends_on.filter(|(it, _)| (backup.timeline..plan.timeline).contains(it)) else {
+        return plan;
+    };
+    let last = inventory.segment_number(at);
+    let spans = inventory.recovery_ranges(backup.start_timeline(inventory), backup.start, timeline);
+    let reaching = spans.and_then(|spans| Some((inventory.last_reachable_segment(&spans)?, spans)));
+    let reaches_target =
+        |reach: u64| reach >= last || (reach + 1 == last && inventory.fork_segment_copy(timeline, last).is_some());
+    match reaching.filter(|(reach, _)| reaches_target(reach.1)) {
+        None => plan,
+        Some((reach_at, spans)) => RestorePlan {
+            timeline,
+            reach: inventory.segment_name(reach_at.0, reach_at.1),
+            reach_at,
+            reach_ms: inventory.written_ms.get(&reach_at).copied(),
+            segments: reach_at.1 + 1 - inventory.segment_number(backup.start),
+            spans,
+            ..plan
+        },
+    }
+}
+
+impl RestorePlan {
+    /// Describes the plan's timeline for display.
+    #[must_use]
+    pub fn describe_timeline(&self, inventory: &Inventory) -> String {
+        match inventory
+            .newest_timeline()
+            .filter(|newest| *newest != self.timeline)
+        {
+            None => format!("{}, the cluster's newest", self.timeline),
+            Some(newest) => format!("{}; the cluster's newest is {newest}", self.timeline),
+        }
+    }
+}
+
+/// Returns the gaps in `spans`, up to the newest segment of their last timeline.
+fn gaps_in_ranges(inventory: &Inventory, spans: &[SegmentRange]) -> Vec<WalGap> {
+    let mut gaps = Vec::new();
+    for span in spans {
+        let mut span = *span;
+        if span.last == u64::MAX {
+            let newest = inventory
+                .segments
+                .get(&span.timeline)
+                .and_then(|archived| archived.last());
+            // The newest timeline has no archived segments yet, which is not a gap.
+            let Some(newest) = newest.filter(|newest| **newest >= span.first) else {
+                continue;
+            };
+            span.last = *newest;
+        }
+        gaps.extend(inventory.gaps_in(span));
+    }
+    gaps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::backup_metadata::tests::entry;
+    use crate::wal::inventory::tests::{MIB, inventory_with};
+
+    const FORK: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
+
+    fn two_backups() -> Vec<BackupMetadata> {
+        vec![
+            entry("old", 1, 3 * MIB + 40, 4 * MIB, 1_000),
+            entry("new", 1, 7 * MIB + 40, 8 * MIB, 2_000),
+        ]
+    }
+
+    #[test]
+    fn chooses_newest_backup_before_target() {
+        let inventory = inventory_with(&[(1, 3..=9), (2, 10..=12)], &[(2, FORK)]);
+        // The plan follows the cluster's newest timeline, or the earlier one that contains the target.
+        for (target, backup, timeline, reach) in [
+            (RecoveryTarget::Latest, "new", 2, 12),
+            (RecoveryTarget::Immediate, "new", 1, 9),
+            (RecoveryTarget::time_ms(2_000), "new", 2, 12),
+            (RecoveryTarget::time_ms(1_999), "old", 2, 12),
+            (RecoveryTarget::Lsn(Lsn(8 * MIB)), "new", 1, 9),
+            (RecoveryTarget::Lsn(Lsn(8 * MIB - 1)), "old", 1, 9),
+            (RecoveryTarget::Lsn(Lsn(10 * MIB + 1)), "new", 2, 12),
+            (RecoveryTarget::Lsn(Lsn(11 * MIB)), "new", 2, 12),
+        ] {
+            let planned = plan(&two_backups(), &inventory, &target, None, None).expect("a plan");
+            assert_eq!(planned.backup, backup, "{target:?}");
+            assert_eq!(planned.timeline, TimelineId(timeline), "{target:?}");
+            assert_eq!(
+                planned.reach,
+                inventory.segment_name(TimelineId(timeline), reach),
+                "{target:?}"
+            );
+            let explicit = plan(&two_backups(), &inventory, &target, None, Some(TimelineId(2))).expect("a plan");
+            assert_eq!(explicit.timeline, TimelineId(2), "{target:?}: the operator's choice");
+        }
+        for target in [RecoveryTarget::time_ms(999), RecoveryTarget::Lsn(Lsn(4 * MIB - 1))] {
+            let error = plan(&two_backups(), &inventory, &target, None, None);
+            assert!(matches!(error, Err(PlanError::TooEarly { .. })), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn rejects_target_past_a_gap() {
+        let inventory = inventory_with(&[(1, 3..=6), (2, 10..=12)], &[(2, FORK)]);
+        let backups = &two_backups()[..1];
+        let latest = plan(backups, &inventory, &RecoveryTarget::Latest, None, None);
+        let gap = PlanError::Gap {
+            first: inventory.segment_name(TimelineId(1), 7),
+            last: inventory.segment_name(TimelineId(1), 9),
+            reach: inventory.segment_name(TimelineId(1), 6),
+        };
+        assert_eq!(latest, Err(gap.clone()));
+        let after_gap = plan(backups, &inventory, &RecoveryTarget::Lsn(Lsn(8 * MIB)), None, None);
+        assert_eq!(after_gap, Err(gap));
+        let before =
+            plan(backups, &inventory, &RecoveryTarget::Lsn(Lsn(6 * MIB)), None, None).expect("the target precedes the gap");
+        assert_eq!(before.holes.len(), 1, "the gap is still reported");
+        assert!(plan(backups, &inventory, &RecoveryTarget::Immediate, None, None).is_ok());
+    }
+
+    #[test]
+    fn skips_backup_without_its_wal() {
+        let inventory = inventory_with(&[(1, 3..=6)], &[]);
+        let plan_of = |id| plan(&two_backups(), &inventory, &RecoveryTarget::Latest, id, None);
+        assert_eq!(plan_of(None).expect("the older one").backup, "old");
+        assert!(matches!(
+            plan_of(Some("new")),
+            Err(PlanError::Incomplete { .. })
+        ));
+        assert!(matches!(plan_of(Some("none")), Err(PlanError::NoSuchBackup(_))));
+        assert_eq!(
+            plan(&[], &inventory, &RecoveryTarget::Latest, None, None),
+            Err(PlanError::NoBackup)
+        );
+    }
+
+    #[test]
+    fn a_target_beyond_the_archive_is_refused() {
+        let inventory = inventory_with(&[(1, 3..=9)], &[]);
+        let error = plan(&two_backups(), &inventory, &RecoveryTarget::Lsn(Lsn(10 * MIB)), None, None);
+        assert!(matches!(error, Err(PlanError::TooLate { .. })), "{error:?}");
+    }
+
+    #[test]
+    fn operator_can_choose_timeline() {
+        let inventory = inventory_with(&[(1, 3..=14), (2, 10..=12)], &[(2, FORK)]);
+        let one = plan(&two_backups(), &inventory, &RecoveryTarget::Latest, None, Some(TimelineId(1))).expect("a plan");
+        assert_eq!(one.reach, inventory.segment_name(TimelineId(1), 14));
+        let unknown = plan(&two_backups(), &inventory, &RecoveryTarget::Latest, None, Some(TimelineId(7)));
+        assert!(
+            matches!(unknown, Err(PlanError::NotInHistory { .. })),
+            "{unknown:?}"
+        );
+    }
+
+    #[test]
+    fn backup_ending_after_fork_cannot_follow_new_timeline() {
+        let inventory = inventory_with(&[(1, 3..=14), (2, 10..=12)], &[(2, FORK)]);
+        let mut backups = two_backups();
+        backups.push(entry("across", 1, 9 * MIB, 11 * MIB, 3_000));
+        let second = Some(TimelineId(2));
+        let chosen = plan(&backups, &inventory, &RecoveryTarget::Latest, None, second).expect("a plan");
+        assert_eq!(chosen.backup, "new");
+        let named = plan(&backups, &inventory, &RecoveryTarget::Latest, Some("across"), second);
+        assert!(
+            matches!(named, Err(PlanError::NotInHistory { .. })),
+            "{named:?}"
+        );
+        let own = plan(&backups, &inventory, &RecoveryTarget::Latest, Some("across"), None).expect("a plan");
+        assert_eq!(own.timeline, TimelineId(1), "the operator's choice");
+    }
+
+    #[test]
+    fn abandoned_timeline_requires_explicit_choice() {
+        let inventory = inventory_with(&[(1, 3..=14), (2, 10..=12)], &[(2, FORK)]);
+        let mut backups = two_backups();
+        backups.push(entry("left", 1, 11 * MIB, 12 * MIB, 3_000));
+        let planned = |backups: &[BackupMetadata], timeline: Option<u32>| {
+            let planned = plan(
+                backups,
+                &inventory,
+                &RecoveryTarget::Latest,
+                None,
+                timeline.map(TimelineId),
+            );
+            planned.map(|plan| (plan.backup, plan.timeline.0))
+        };
+        assert_eq!(planned(&backups, None), Ok(("new".to_owned(), 2)));
+        assert_eq!(planned(&backups, Some(1)), Ok(("left".to_owned(), 1)));
+        let refused = planned(&backups[2..], None).expect_err("no backup is in the newest timeline's history");
+        assert!(refused.to_string().contains("--timeline 1"), "{refused}");
+        assert_eq!(planned(&backups[2..], Some(1)), Ok(("left".to_owned(), 1)));
+    }
+
+    #[test]
+    fn target_before_failover_uses_its_own_timeline() {
+        // The old primary crashed in segment 10. Only the new primary archived that segment, with the WAL up to the
+        // fork.
+        let inventory = inventory_with(&[(1, 3..=9), (2, 10..=12)], &[(2, FORK)]);
+        let gone = inventory_with(&[(1, 3..=8), (2, 10..=12)], &[(2, FORK)]);
+        let at = |timeline, at| {
+            Some(TargetLocation {
+                timeline: TimelineId(timeline),
+                at,
+            })
+        };
+        let last = Some(Lsn(10 * MIB + 4));
+        for (inventory, target, found, backup, timeline) in [
+            (&inventory, RecoveryTarget::time_ms(5_000), at(1, last), "new", 1),
+            (&inventory, RecoveryTarget::time_ms(5_000), at(2, None), "new", 2),
+            (&inventory, RecoveryTarget::Xid(7), at(1, last), "new", 1),
+            (&inventory, RecoveryTarget::Xid(7), at(1, Some(Lsn(7 * MIB))), "old", 1),
+            (&inventory, RecoveryTarget::Xid(7), at(2, None), "new", 2),
+            (&inventory, RecoveryTarget::Lsn(Lsn(9 * MIB + 9)), at(1, last), "new", 1),
+            (&inventory, RecoveryTarget::Lsn(Lsn(9 * MIB + 9)), at(2, None), "new", 2),
+            (&gone, RecoveryTarget::Xid(7), at(1, Some(Lsn(8 * MIB))), "new", 1),
+        ] {
+            let request = RestoreRequest {
+                target: &target,
+                backup: None,
+                timeline: None,
+            };
+            let planned = plan_with_location(&two_backups(), inventory, &request, found);
+            let planned = planned.map(|plan| (plan.backup, plan.timeline.0));
+            assert_eq!(planned, Ok((backup.to_owned(), timeline)), "{target:?} {found:?}");
+        }
+    }
+
+    #[test]
+    fn skips_incremental_backup_without_parent() {
+        let inventory = inventory_with(&[(1, 3..=9)], &[]);
+        let mut backups = two_backups();
+        backups[1].parent = Some("gone".to_owned());
+        assert_eq!(
+            plan(&backups, &inventory, &RecoveryTarget::Latest, None, None)
+                .expect("the full one")
+                .backup,
+            "old"
+        );
+        let named = plan(&backups, &inventory, &RecoveryTarget::Latest, Some("new"), None);
+        assert_eq!(named, Err(PlanError::BrokenChain("new".to_owned())));
+    }
+}

@@ -1,0 +1,182 @@
+//! Copies the WAL of one recovery into a local, unencrypted repository.
+//!
+//! A server that root restored runs under an account that has neither the repository's key nor its credentials. The copy
+//! has the same repository id, so the same [`RecoveryPlan`] applies: a missing segment still stops the recovery.
+
+use crate::config::RepositoryConfig;
+use crate::error::Error;
+use crate::wal::inventory::Inventory;
+use crate::format::layout::{IncarnationKey, MARKER};
+use crate::restore::restore_plan::RecoveryTarget;
+use crate::wal::read_ahead::ReadAhead;
+use crate::restore::recovery::RecoveryPlan;
+use crate::repository::Repository;
+use crate::store::Store;
+use crate::wal::FetchedWal;
+use crate::wal::wal_name::{Segment, WalName};
+use crate::wal::wal_records::RecordReader;
+use crate::restore::target_search::stops_at_record;
+use agent_core::pg::{Lsn, TimelineId};
+use std::collections::VecDeque;
+use tokio::task::JoinHandle;
+
+/// Number of segments that are written concurrently.
+const CONCURRENCY: usize = 3;
+/// Number of segments that are copied after the one with the target. Records span segments, and the server reads ahead.
+const MARGIN_SEGMENTS: usize = 2;
+
+impl RecoveryPlan {
+    /// Copies all timeline histories, and the segments up to `target`, into the empty directory of `destination`.
+    /// `consistent` is the end of the base backup. Returns the number of segments.
+    ///
+    /// # Errors
+    /// A required file is missing or damaged, or could not be written.
+    pub(crate) async fn stage(
+        &self,
+        source: &Repository,
+        inventory: &Inventory,
+        target: &RecoveryTarget,
+        consistent: Lsn,
+        destination: &RepositoryConfig,
+    ) -> Result<u64, Error> {
+        let marker = source.store.get(MARKER).await?;
+        let marker = marker.ok_or_else(|| source.damaged(MARKER, "the file was removed"))?;
+        let directory = destination.path.clone().unwrap_or_default();
+        let destination = destination.clone();
+        let local = joined(spawn_as_account(&directory, async move {
+            Store::connect(&destination).await?.create(MARKER, marker).await?;
+            Repository::open(&destination).await
+        }))
+        .await?;
+        let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
+
+        let newest = inventory
+            .histories
+            .keys()
+            .next_back()
+            .map_or(1, |timeline| timeline.0);
+        for timeline in (2..=newest).map(TimelineId) {
+            let name = WalName::History(timeline);
+            if let Some(file) = self.fetch(source, name).await? {
+                let storing = store_file(local.clone(), incarnation.history(timeline), name, file);
+                joined(spawn_as_account(&directory, storing)).await?;
+            }
+        }
+
+        let mut read_ahead = ReadAhead::new(self.clone(), source.clone());
+        let mut copied = 0;
+        let mut remaining: Option<usize> = None;
+        let mut storing = VecDeque::new();
+        for segment in self.segments() {
+            if remaining == Some(0) {
+                break;
+            }
+            let fetched = read_ahead.fetch(WalName::Segment(segment)).await;
+            let file = match fetched {
+                Ok(Some(file)) => file,
+                Ok(None) => continue,
+                // Damage after the target must not prevent the restore.
+                Err(Error::Missing { .. } | Error::Damaged { .. }) if remaining.is_some() => break,
+                Err(error) => return Err(error),
+            };
+            let start = segment.start(self.segment_bytes.max(1));
+            remaining = match remaining {
+                Some(count) => Some(count - 1),
+                None => contains_target(&file.content, start, target, consistent).then_some(MARGIN_SEGMENTS),
+            };
+            let work = store_file(
+                local.clone(),
+                incarnation.segment(segment),
+                WalName::Segment(segment),
+                file,
+            );
+            storing.push_back(spawn_as_account(&directory, work));
+            if storing.len() > CONCURRENCY
+                && let Some(oldest) = storing.pop_front()
+            {
+                joined(oldest).await?;
+            }
+            copied += 1;
+        }
+        for task in storing {
+            joined(task).await?;
+        }
+        Ok(copied)
+    }
+
+    /// Every segment of the plan, in replay order.
+    fn segments(&self) -> Vec<Segment> {
+        let size = self.segment_bytes.max(1);
+        let last = self
+            .copy
+            .filter(|_| !self.hole_beyond)
+            .map_or(self.reach.1, |copy| copy.number);
+        let spans = self.spans.iter().filter(|span| span.timeline <= self.reach.0);
+        spans
+            .flat_map(|span| {
+                (span.first..=span.last.min(last))
+                    .map(move |number| Segment::numbered(span.timeline, number, size))
+            })
+            .collect()
+    }
+}
+
+/// Blocks until `work` has written to `directory` with the rights of the server's account, which owns it. The store
+/// opens files on a runtime's threads, so `work` gets its own runtime, whose threads inherit those rights.
+fn as_account<T: Send>(
+    directory: &std::path::Path,
+    work: impl Future<Output = Result<T, Error>> + Send,
+) -> Result<T, Error> {
+    let run = move || {
+        os_account::scope(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            let result = runtime.block_on(work);
+            runtime.shutdown_background();
+            Ok(result)
+        })
+    };
+    std::thread::scope(|threads| threads.spawn(run).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        .map_err(Error::file("write to", directory))?
+}
+
+fn spawn_as_account<T: Send + 'static>(
+    directory: &std::path::Path,
+    work: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> JoinHandle<Result<T, Error>> {
+    let directory = directory.to_owned();
+    tokio::task::spawn_blocking(move || as_account(&directory, work))
+}
+
+async fn joined<T>(task: JoinHandle<T>) -> T {
+    task.await
+        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+async fn store_file(local: Repository, key: String, name: WalName, file: FetchedWal) -> Result<(), Error> {
+    let FetchedWal { header, content } = file;
+    local
+        .create(key, header.kind, &name.to_string(), header.about, content)
+        .await
+        .map(drop)
+}
+
+/// Whether the recovery is certain to stop by the end of the segment that begins at `start`.
+fn contains_target(content: &[u8], start: Lsn, target: &RecoveryTarget, consistent: Lsn) -> bool {
+    if start.0 + (content.len() as u64) < consistent.0 {
+        return false;
+    }
+    match target {
+        RecoveryTarget::Latest => return false,
+        RecoveryTarget::Immediate => return true,
+        _ => {}
+    }
+    let mut pages = RecordReader::new(content);
+    pages.leading_continuation();
+    std::iter::from_fn(|| pages.next_record()).any(|record| {
+        let at = Lsn(start.0 + record.offset as u64);
+        at >= consistent && !record.is_truncated && stops_at_record(target, at, &record.bytes) == Some(true)
+    })
+}

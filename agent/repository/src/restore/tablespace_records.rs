@@ -1,0 +1,159 @@
+//! Finds the WAL records that create tablespaces.
+//!
+//! When a server replays `CREATE TABLESPACE`, it uses the original location, whatever that contains. A restored copy on
+//! the same host as its source would then write into the source's files.
+
+use crate::wal::wal_records::{ALIGNMENT, RecordReader, main_data, record_type};
+use std::path::PathBuf;
+
+/// The resource manager ID and record type of a tablespace creation.
+const RM_TBLSPC_ID: u8 = 5;
+const XLOG_TBLSPC_CREATE: u8 = 0;
+
+/// A tablespace that a WAL record creates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CreatedTablespace {
+    pub oid: u32,
+    pub location: PathBuf,
+}
+
+/// The tablespace creations in one segment.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct TablespaceScan {
+    pub created: Vec<CreatedTablespace>,
+    /// The start of a creation record that continues in the next segment.
+    pub cut_off: Option<Vec<u8>>,
+}
+
+/// Scans the records of a whole segment. A record that began in the previous segment is judged by the part in this one.
+pub(crate) fn scan_segment(segment: &[u8]) -> TablespaceScan {
+    let mut found = TablespaceScan::default();
+    let mut pages = RecordReader::new(segment);
+    let rest = pages.leading_continuation();
+    // The record's type is in the previous segment, unless only its first one or two words are.
+    for words in [1, 2] {
+        let mut padded = vec![0; words * ALIGNMENT];
+        padded.extend_from_slice(&rest);
+        found.created.extend(parse_creation(&padded));
+    }
+    while let Some(record) = pages.next_record() {
+        match (is_tablespace_creation(&record.bytes), record.is_truncated) {
+            (true, true) => found.cut_off = Some(record.bytes),
+            (true, false) => found.created.extend(parse_creation(&record.bytes)),
+            _ => {}
+        }
+    }
+    found
+}
+
+/// Parses a creation record that starts with `beginning` and continues in the segment `next`.
+pub(crate) fn parse_split_record(beginning: &[u8], next: &[u8]) -> Option<CreatedTablespace> {
+    let rest = RecordReader::new(next).leading_continuation();
+    parse_creation(&[beginning, &rest].concat())
+}
+
+fn is_tablespace_creation(record: &[u8]) -> bool {
+    record_type(record) == Some((RM_TBLSPC_ID, XLOG_TBLSPC_CREATE))
+}
+
+/// Returns the tablespace that a complete record creates, if any.
+fn parse_creation(record: &[u8]) -> Option<CreatedTablespace> {
+    if !is_tablespace_creation(record) {
+        return None;
+    }
+    let (data, length) = main_data(record)?;
+    let (oid, path) = data.get(..length)?.split_first_chunk::<4>()?;
+    let path = std::str::from_utf8(path.strip_suffix(&[0])?).ok()?;
+    (data.len() == length && path.starts_with('/') && !path.contains('\0')).then(|| CreatedTablespace {
+        oid: u32::from_le_bytes(*oid),
+        location: PathBuf::from(path),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wal::wal_records::tests::{PAGE, SEGMENT, filler, record, wal};
+    use crate::wal::wal_records::{FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, LONG_HEADER, RMID_OFFSET};
+
+    fn creation(path: &str) -> Vec<u8> {
+        let data = [&16_384_u32.to_le_bytes()[..], path.as_bytes(), &[0]].concat();
+        record(RM_TBLSPC_ID, XLOG_TBLSPC_CREATE, &data)
+    }
+
+    fn tablespace_at(path: &str) -> CreatedTablespace {
+        CreatedTablespace {
+            oid: 16_384,
+            location: PathBuf::from(path),
+        }
+    }
+
+    #[test]
+    fn finds_record_once_at_any_position() {
+        let long = format!("/{}", "x".repeat(600));
+        for path in ["/srv/fast", &long] {
+            let mut cut = 0;
+            // Move the record across page boundaries and the segment boundary.
+            for gap in (0..SEGMENT + PAGE).step_by(48) {
+                let (first, second) = wal(gap, &[creation(path), filler(48).remove(0)]);
+                let (found, next) = (scan_segment(&first), scan_segment(&second));
+                let finished = found.cut_off.as_ref().and_then(|begun| parse_split_record(begun, &second));
+                cut += usize::from(finished.is_some());
+                let all: Vec<CreatedTablespace> = found.created.into_iter().chain(finished).chain(next.created).collect();
+                assert_eq!(all, [tablespace_at(path)], "behind {gap} bytes of others");
+            }
+            assert!(
+                cut > 0 || path.len() < 100,
+                "none was cut off by the end of the segment"
+            );
+        }
+    }
+
+    #[test]
+    fn finds_record_split_across_segments() {
+        let creation = creation("/srv/fast");
+        for visible in (8..creation.len()).step_by(ALIGNMENT) {
+            let mut second = vec![0; SEGMENT];
+            second[2..4].copy_from_slice(&(FIRST_IS_CONTRECORD | LONG_HEADER).to_le_bytes());
+            let rest = &creation[visible..];
+            second[16..20].copy_from_slice(&u32::try_from(rest.len()).expect("short").to_le_bytes());
+            second[36..40].copy_from_slice(&u32::try_from(PAGE).expect("short").to_le_bytes());
+            second[LONG_HEADER_BYTES..LONG_HEADER_BYTES + rest.len()].copy_from_slice(rest);
+            let found = match visible > RMID_OFFSET {
+                true => parse_split_record(&creation[..visible], &second).into_iter().collect(),
+                false => scan_segment(&second).created,
+            };
+            assert_eq!(found, [tablespace_at("/srv/fast")], "{visible} bytes in the first");
+        }
+    }
+
+    #[test]
+    fn ignores_other_records() {
+        let dropped = record(RM_TBLSPC_ID, 0x10, &[0, 64, 0, 0]);
+        let others = record(4, XLOG_TBLSPC_CREATE, b"\x00\x40\x00\x00/srv/fast\0");
+        let in_place = record(RM_TBLSPC_ID, XLOG_TBLSPC_CREATE, b"\x00\x40\x00\x00\0");
+        let (first, second) = wal(0, &[dropped, others, in_place]);
+        assert_eq!(
+            (scan_segment(&first), scan_segment(&second)),
+            (TablespaceScan::default(), TablespaceScan::default())
+        );
+        for garbage in [Vec::new(), vec![0; 100], vec![255; SEGMENT]] {
+            assert_eq!(scan_segment(&garbage), TablespaceScan::default());
+        }
+    }
+
+    #[test]
+    fn skips_incomplete_record() {
+        let (mut first, _) = wal(
+            PAGE - SHORT_HEADER_BYTES - 48,
+            &[record(10, 0, &[7; 200]), creation("/srv/fast")],
+        );
+        // The server crashed in the middle of the record, and continued on the next page.
+        let lost = creation("/srv/fast");
+        first.truncate(PAGE);
+        first.resize(PAGE + SHORT_HEADER_BYTES, 0);
+        first.extend(&lost);
+        first.resize(SEGMENT, 0);
+        assert_eq!(scan_segment(&first).created, [tablespace_at("/srv/fast")]);
+    }
+}

@@ -1,0 +1,603 @@
+//! Tablespaces outside the data directory: records their locations in a backup, and maps, checks and links them in a
+//! restore.
+
+use crate::backup::backup_metadata::BackupMetadata;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Component, Path, PathBuf};
+use std::str::FromStr;
+
+/// The directory with the links to the tablespaces.
+pub(crate) const PG_TBLSPC: &str = "pg_tblspc";
+/// The longest link target that a tar header can hold. A restored server with a longer tablespace path could not be
+/// backed up.
+const MAX_LOCATION_BYTES: usize = 99;
+/// These mark the directories that an agent has set aside. Like `lost+found`, they may exist in an otherwise empty
+/// tablespace location.
+const SET_ASIDE_INFIXES: [&str; 2] = [".before-restore-", ".diverged-"];
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
+
+/// An external tablespace of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tablespace {
+    pub oid: u32,
+    /// The location on the source server.
+    pub location: PathBuf,
+    /// The total size of its files in the backup's archive.
+    pub bytes: u64,
+}
+
+/// A `--tablespace-map` argument: `OLD=NEW`, where OLD is the original location or the OID. A `=` in a path is written
+/// `\=`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TablespaceRemap {
+    old: String,
+    new: PathBuf,
+}
+
+impl FromStr for TablespaceRemap {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<TablespaceRemap, String> {
+        let mut halves = vec![String::new()];
+        let mut chars = text.chars().peekable();
+        while let Some(character) = chars.next() {
+            match (character, halves.last_mut()) {
+                ('\\', Some(half)) if chars.next_if_eq(&'=').is_some() => half.push('='),
+                ('=', _) => halves.push(String::new()),
+                (other, Some(half)) => half.push(other),
+                (_, None) => {}
+            }
+        }
+        let [old, new] = halves.as_slice() else {
+            return Err(r"expected OLD=NEW; write \= for an equals sign in a path".to_owned());
+        };
+        if old.is_empty() || new.is_empty() {
+            return Err(
+                "expected OLD=NEW, where OLD is the tablespace's location or OID and NEW is its new location"
+                    .to_owned(),
+            );
+        }
+        Ok(TablespaceRemap {
+            old: old.clone(),
+            new: PathBuf::from(new),
+        })
+    }
+}
+
+impl TablespaceRemap {
+    /// Maps the tablespace at `old` to `new`.
+    #[must_use]
+    pub fn new(old: &Path, new: &Path) -> TablespaceRemap {
+        TablespaceRemap {
+            old: old.display().to_string(),
+            new: new.to_owned(),
+        }
+    }
+
+    #[must_use]
+    pub fn target(&self) -> &Path {
+        &self.new
+    }
+
+    fn matches(&self, tablespace: &Tablespace) -> bool {
+        self.old.parse() == Ok(tablespace.oid) || trimmed(Path::new(&self.old)) == trimmed(&tablespace.location)
+    }
+}
+
+/// Removes any trailing slash.
+fn trimmed(path: &Path) -> PathBuf {
+    path.components().collect()
+}
+
+/// Estimates the size of the data directory and of each tablespace after restoring the last backup of `chain`. An
+/// incremental backup records only its changes, so each estimate is the maximum over the chain.
+#[must_use]
+pub fn restored_sizes(chain: &[&BackupMetadata]) -> (u64, Vec<Tablespace>) {
+    let data_dir_bytes = |entry: &&BackupMetadata| {
+        let outside = entry.tablespaces.iter().map(|tablespace| tablespace.bytes).sum();
+        entry.source_bytes().saturating_sub(outside)
+    };
+    let largest = |tablespace: &Tablespace| Tablespace {
+        bytes: chain
+            .iter()
+            .flat_map(|entry| &entry.tablespaces)
+            .filter(|other| other.oid == tablespace.oid)
+            .map(|other| other.bytes)
+            .max()
+            .unwrap_or(tablespace.bytes),
+        ..tablespace.clone()
+    };
+    let tablespaces = chain
+        .last()
+        .map(|entry| entry.tablespaces.iter().map(largest).collect());
+    let data = chain.iter().map(data_dir_bytes).max();
+    (data.unwrap_or_default(), tablespaces.unwrap_or_default())
+}
+
+/// The original and the restored location of one tablespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct TablespaceMapping {
+    pub oid: u32,
+    pub from: PathBuf,
+    pub to: PathBuf,
+    pub bytes: u64,
+}
+
+/// Determines where each tablespace is restored: at its original location, unless `remaps` moves it.
+///
+/// # Errors
+/// Fails if a remap matches no tablespace, two match the same one, or a target path is invalid.
+pub fn map_tablespaces(tablespaces: &[Tablespace], remaps: &[TablespaceRemap]) -> Result<Vec<TablespaceMapping>, String> {
+    for remap in remaps {
+        if !tablespaces.iter().any(|tablespace| remap.matches(tablespace)) {
+            let known: Vec<String> = tablespaces
+                .iter()
+                .map(|tablespace| format!("{} at {}", tablespace.oid, tablespace.location.display()))
+                .collect();
+            let known = match known.is_empty() {
+                true => "none outside of the data directory".to_owned(),
+                false => known.join(", "),
+            };
+            return Err(format!(
+                "the backup has no tablespace {}; it has {known}",
+                remap.old
+            ));
+        }
+    }
+    let placed = tablespaces.iter().map(|tablespace| {
+        let mut wanted = remaps.iter().filter(|remap| remap.matches(tablespace));
+        let to = wanted.next().map_or(&tablespace.location, |remap| &remap.new);
+        if wanted.next().is_some() {
+            return Err(format!(
+                "tablespace {} at \"{}\" is mapped twice",
+                tablespace.oid,
+                tablespace.location.display()
+            ));
+        }
+        Ok(TablespaceMapping {
+            oid: tablespace.oid,
+            from: tablespace.location.clone(),
+            to: validate_location(to)?,
+            bytes: tablespace.bytes,
+        })
+    });
+    placed.collect()
+}
+
+fn validate_location(path: &Path) -> Result<PathBuf, String> {
+    let display_path = path.display();
+    if !path.is_absolute() {
+        return Err(format!("tablespace path \"{display_path}\" is not absolute"));
+    }
+    if path.components().any(|part| part == Component::ParentDir) {
+        return Err(format!("specify tablespace path \"{display_path}\" without `..`"));
+    }
+    let path = trimmed(path);
+    let is_invalid = path.to_str().is_none_or(|text| text.contains(['\n', '\r', '\'']));
+    if is_invalid || path.file_name().is_none() {
+        return Err(format!("invalid tablespace path \"{display_path}\""));
+    }
+    if path.as_os_str().len() > MAX_LOCATION_BYTES {
+        return Err(format!(
+            "tablespace path \"{display_path}\" is longer than {MAX_LOCATION_BYTES} bytes, which prevents base backups"
+        ));
+    }
+    Ok(path)
+}
+
+/// Checks, before anything is written, that the data directory `data_dir` and the tablespace locations do not overlap, and
+/// that each location is empty or absent.
+///
+/// # Errors
+/// Names the offending tablespace and the reason.
+pub fn check(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), String> {
+    let mut taken = vec![("the data directory".to_owned(), resolve_path(data_dir))];
+    for mapping in mappings {
+        let (to, resolved) = (mapping.to.display(), resolve_path(&mapping.to));
+        for (description, other) in &taken {
+            if resolved.starts_with(other) || other.starts_with(&resolved) {
+                return Err(format!(
+                    "tablespace {} at \"{to}\" overlaps {description} (\"{}\"); choose another location with \
+                     --tablespace-map {}=DIR",
+                    mapping.oid,
+                    other.display(),
+                    mapping.oid
+                ));
+            }
+        }
+        if let Some(name) = first_conflicting_entry(&mapping.to)? {
+            return Err(format!(
+                "directory \"{to}\" for tablespace {} is not empty (it contains \"{name}\") and may be in \
+                 use; choose another location with --tablespace-map {}=DIR",
+                mapping.oid, mapping.oid
+            ));
+        }
+        taken.push((format!("tablespace {}", mapping.oid), resolved));
+    }
+    Ok(())
+}
+
+/// Makes `path` absolute, and resolves symbolic links in the part of it that exists.
+fn resolve_path(path: &Path) -> PathBuf {
+    let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    for existing in path.ancestors() {
+        if let (Ok(found), Ok(rest)) = (existing.canonicalize(), path.strip_prefix(existing)) {
+            return match rest.as_os_str().is_empty() {
+                true => found,
+                false => found.join(rest),
+            };
+        }
+    }
+    path.clone()
+}
+
+/// Returns the name of an entry that makes the directory unusable for a tablespace.
+fn first_conflicting_entry(path: &Path) -> Result<Option<String>, String> {
+    let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+    let entries = match fs::read_dir(path) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(failed(error)),
+    };
+    for entry in entries {
+        let name = entry.map_err(failed)?.file_name().display().to_string();
+        if name != LOST_AND_FOUND && !SET_ASIDE_INFIXES.iter().any(|infix| name.contains(infix)) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
+}
+
+/// Checks that a server on the data directory `data` may replay the creation of a tablespace. Replay uses the location
+/// regardless of its content.
+pub(crate) fn check_replayed_creation(data: &Path, oid: u32, location: &Path, is_temporary: bool) -> Result<(), String> {
+    let link = data.join(PG_TBLSPC).join(oid.to_string());
+    let display_path = location.display();
+    match fs::read_link(link) {
+        // The creation was already replayed, or the tablespace was restored to that location.
+        Ok(to) if to == location => return Ok(()),
+        Ok(to) => {
+            return Err(format!(
+                "WAL replay would create tablespace {oid} at \"{display_path}\", but it was restored to \"{}\"; \
+                 use a backup started after its creation (\"pgctl backup create\")",
+                to.display()
+            ));
+        }
+        Err(_) => {}
+    }
+    if is_temporary {
+        return Err(format!(
+            "WAL replay would create tablespace {oid} at \"{display_path}\", outside the temporary directory; use \
+             a later backup (\"pgctl backup create\") or an earlier target"
+        ));
+    }
+    let entries = fs::read_dir(location).into_iter().flatten().flatten();
+    let mut names = entries.map(|entry| entry.file_name().display().to_string());
+    let is_server_dir =
+        |name: &String| name.starts_with("PG_") && !SET_ASIDE_INFIXES.iter().any(|infix| name.contains(infix));
+    match names.find(is_server_dir) {
+        Some(name) => Err(format!(
+            "WAL replay would create tablespace {oid} at \"{display_path}\" and overwrite \"{name}\" of another \
+             server; use a later backup and remap the tablespace, choose an earlier target, or restore on \
+             another machine"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// The needed and free space on one file system of a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct FileSystemSpace {
+    /// The data directory and tablespace locations on this file system.
+    pub places: Vec<PathBuf>,
+    pub needed_bytes: u64,
+    pub free_bytes: u64,
+}
+
+/// Returns the space that a restore needs and has on each file system. `data_bytes` excludes the tablespaces.
+///
+/// # Errors
+/// Fails if a file system cannot be queried.
+pub fn required_space(data_dir: &Path, data_bytes: u64, mappings: &[TablespaceMapping]) -> Result<Vec<FileSystemSpace>, String> {
+    let mut found: BTreeMap<u64, FileSystemSpace> = BTreeMap::new();
+    let tablespaces = mappings.iter().map(|mapping| (mapping.to.as_path(), mapping.bytes));
+    for (path, bytes) in std::iter::once((data_dir, data_bytes)).chain(tablespaces) {
+        let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+        let resolved = resolve_path(path);
+        let existing = resolved.ancestors().find(|dir| dir.exists());
+        let existing = existing.unwrap_or(Path::new("/"));
+        let device = fs::metadata(existing).map_err(failed)?.dev();
+        let volume = nix::sys::statvfs::statvfs(existing).map_err(|error| failed(error.into()))?;
+        #[expect(clippy::useless_conversion, reason = "its width differs between systems")]
+        let free = u64::from(volume.blocks_available()).saturating_mul(u64::from(volume.fragment_size()));
+        let space = found.entry(device).or_insert_with(|| FileSystemSpace {
+            places: Vec::new(),
+            needed_bytes: 0,
+            free_bytes: free,
+        });
+        space.places.push(path.to_owned());
+        space.needed_bytes = space.needed_bytes.saturating_add(bytes);
+    }
+    Ok(found.into_values().collect())
+}
+
+/// Splits a path such as `pg_tblspc/16384/PG_15_202209061/5/16385` into the tablespace OID and the rest.
+pub(crate) fn split_path(path: &str) -> Option<(u32, &str)> {
+    let rest = path.strip_prefix(PG_TBLSPC)?.strip_prefix('/')?;
+    let (oid, rest) = rest.split_once('/').unwrap_or((rest, ""));
+    Some((oid.parse().ok()?, rest))
+}
+
+/// Collects the tablespaces of a tar archive, in which each link precedes the tablespace's files.
+#[derive(Debug, Default)]
+pub(crate) struct TablespaceCollector(BTreeMap<u32, Tablespace>);
+
+impl TablespaceCollector {
+    /// Registers a tablespace link. Rejects any other link.
+    pub(crate) fn record_link(&mut self, path: &str, to: &str) -> Result<(), String> {
+        let Some((oid, "")) = split_path(path) else {
+            return Err(format!(
+                "cannot back up the target of symbolic link \"{path}\": \"{to}\" is not a tablespace"
+            ));
+        };
+        let location = PathBuf::from(to);
+        let tablespace = Tablespace {
+            oid,
+            location,
+            bytes: 0,
+        };
+        if self.0.insert(oid, tablespace).is_some() {
+            return Err(format!("tar archive contains tablespace {oid} twice"));
+        }
+        Ok(())
+    }
+
+    /// Adds a file's size to its tablespace, if it is in one.
+    pub(crate) fn record_file(&mut self, path: &str, bytes: u64) {
+        if let Some(tablespace) = split_path(path).and_then(|(oid, _)| self.0.get_mut(&oid)) {
+            tablespace.bytes += bytes;
+        }
+    }
+
+    pub(crate) fn all(&self) -> Vec<Tablespace> {
+        self.0.values().cloned().collect()
+    }
+}
+
+/// The tablespace links of a data directory that is being restored.
+#[derive(Debug, Default)]
+pub(crate) struct TablespaceLinks {
+    placed: BTreeSet<u32>,
+    /// The tablespaces that an earlier backup of the chain has, but that were dropped since.
+    dropped: BTreeSet<u32>,
+}
+
+impl TablespaceLinks {
+    /// Creates the tablespace directories and the links to them.
+    pub(crate) fn create(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<TablespaceLinks, String> {
+        let failed =
+            |path: &Path, error: std::io::Error| format!("could not create \"{}\": {error}", path.display());
+        let mut dir_builder = fs::DirBuilder::new();
+        dir_builder.recursive(true).mode(0o700);
+        for mapping in mappings {
+            os_account::scope(|| dir_builder.create(&mapping.to)).map_err(|error| failed(&mapping.to, error))?;
+            if crate::restore::delta_restore::is_linked(data_dir, mapping) {
+                continue;
+            }
+            let link = data_dir.join(PG_TBLSPC).join(mapping.oid.to_string());
+            os_account::scope(|| dir_builder.create(data_dir.join(PG_TBLSPC)))
+                .and_then(|()| os_account::symlink(&mapping.to, &link))
+                .map_err(|error| failed(&link, error))?;
+        }
+        Ok(TablespaceLinks {
+            placed: mappings.iter().map(|mapping| mapping.oid).collect(),
+            dropped: BTreeSet::new(),
+        })
+    }
+
+    /// Handles a link in an archive. A tablespace without a mapping was dropped later in the chain.
+    pub(crate) fn record_link(&mut self, path: &str, to: &str) -> Result<(), String> {
+        match split_path(path) {
+            Some((oid, "")) if self.placed.contains(&oid) => Ok(()),
+            Some((oid, "")) => {
+                self.dropped.insert(oid);
+                Ok(())
+            }
+            _ => Err(format!("link \"{path}\" to \"{to}\" is not a tablespace link")),
+        }
+    }
+
+    /// Returns whether `path` is in a dropped tablespace.
+    pub(crate) fn is_skipped(&self, path: &str) -> bool {
+        split_path(path).is_some_and(|(oid, _)| self.dropped.contains(&oid))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tablespace_at(oid: u32, location: &str) -> Tablespace {
+        Tablespace {
+            oid,
+            location: PathBuf::from(location),
+            bytes: 10,
+        }
+    }
+
+    fn remaps(texts: &[&str]) -> Vec<TablespaceRemap> {
+        texts.iter().map(|text| text.parse().expect("a remap")).collect()
+    }
+
+    #[test]
+    fn maps_tablespaces_by_path_or_oid() {
+        let tablespaces = [tablespace_at(16_384, "/srv/fast"), tablespace_at(16_385, "/srv/a=b")];
+        let placed = |texts: &[&str]| {
+            let all = map_tablespaces(&tablespaces, &remaps(texts)).expect("placed");
+            all.into_iter()
+                .map(|mapping| mapping.to.display().to_string())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(placed(&[]), ["/srv/fast", "/srv/a=b"]);
+        assert_eq!(placed(&["/srv/fast/=/new/"]), ["/new", "/srv/a=b"], "by its path");
+        assert_eq!(placed(&["16385=/new"]), ["/srv/fast", "/new"], "by its OID");
+        assert_eq!(placed(&[r"/srv/a\=b=/c\=d"]), ["/srv/fast", "/c=d"]);
+        for text in ["", "=", "/a", "/a=", "=/a", "/a=/b=/c"] {
+            assert!(text.parse::<TablespaceRemap>().is_err(), "{text:?}");
+        }
+        for (texts, expected) in [
+            (vec!["/srv/slow=/new"], "16384 at /srv/fast"),
+            (vec!["16384=new"], "not absolute"),
+            (vec!["16384=/a/../b"], "without `..`"),
+            (vec!["16384=/"], "invalid tablespace path"),
+            (vec!["16384=/a", "/srv/fast=/b"], "mapped twice"),
+        ] {
+            let why = map_tablespaces(&tablespaces, &remaps(&texts)).expect_err(expected);
+            assert!(why.contains(expected), "{why}");
+        }
+        let long = format!("16384=/{}", "x".repeat(MAX_LOCATION_BYTES));
+        assert!(
+            map_tablespaces(&tablespaces, &remaps(&[&long])).is_err(),
+            "too long for an archive"
+        );
+        assert!(
+            map_tablespaces(&[], &remaps(&["1=/a"]))
+                .expect_err("none")
+                .contains("has none")
+        );
+    }
+
+    #[test]
+    fn rejects_occupied_or_overlapping_locations() {
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let at = |name: &str| temp_dir.path().join(name);
+        for name in [
+            "data",
+            "free",
+            "used/PG_15_202209061",
+            "aside/PG_15_1.diverged-x",
+            "aside/lost+found",
+        ] {
+            fs::create_dir_all(at(name)).expect("a folder");
+        }
+        std::os::unix::fs::symlink(at("data"), at("link")).expect("a link");
+        let check_places = |mappings: &[&str]| {
+            let mappings: Vec<TablespaceMapping> = mappings
+                .iter()
+                .zip(16_384..)
+                .map(|(name, oid)| TablespaceMapping {
+                    oid,
+                    from: PathBuf::from("/x"),
+                    to: at(name),
+                    bytes: 1,
+                })
+                .collect();
+            check(&at("data"), &mappings)
+        };
+        assert_eq!(check_places(&["free", "new/deep", "aside"]), Ok(()));
+        for (mappings, why) in [
+            (vec!["used"], "not empty"),
+            (vec!["data/x"], "the data directory"),
+            (vec!["link/x"], "the data directory"),
+            (vec![""], "the data directory"),
+            (vec!["free", "free"], "overlaps tablespace 16384"),
+            (vec!["free/x", "free"], "overlaps tablespace 16384"),
+            (vec!["free", "free/x"], "overlaps tablespace 16384"),
+        ] {
+            let message = check_places(&mappings).expect_err(why);
+            assert!(
+                message.contains(why) && message.contains("--tablespace-map"),
+                "{mappings:?}: {message}"
+            );
+        }
+        fs::write(at("file"), "x").expect("written");
+        assert!(check_places(&["file"]).is_err(), "not a directory");
+    }
+
+    #[test]
+    fn restored_size_is_maximum_over_chain() {
+        let backup = |bytes, tablespaces: &[Tablespace]| BackupMetadata {
+            bytes,
+            tablespaces: tablespaces.to_vec(),
+            ..crate::backup::backup_metadata::tests::entry("b", 1, 1, 2, 0)
+        };
+        let large = |oid, bytes| Tablespace {
+            bytes,
+            ..tablespace_at(oid, "/a")
+        };
+        let full = backup(1000, &[large(1, 300), large(2, 200)]);
+        let incremental = backup(90, &[large(1, 20), large(3, 30)]);
+        let (data, tablespaces) = restored_sizes(&[&full, &incremental]);
+        assert_eq!((data, tablespaces), (500, vec![large(1, 300), large(3, 30)]));
+        assert_eq!(restored_sizes(&[]), (0, Vec::new()));
+    }
+
+    #[test]
+    fn replay_cannot_create_tablespace_over_another_server() {
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let at = |name: &str| temp_dir.path().join(name);
+        let (data, mapping) = (at("data"), at("fast"));
+        fs::create_dir_all(data.join(PG_TBLSPC)).expect("folders");
+        let check_creation = |is_temporary| check_replayed_creation(&data, 16_384, &mapping, is_temporary);
+        assert_eq!(
+            check_creation(false),
+            Ok(()),
+            "a missing directory is left for the server to report"
+        );
+        fs::create_dir_all(mapping.join("PG_15_1.before-restore-x")).expect("folders");
+        assert_eq!(check_creation(false), Ok(()));
+        assert!(check_creation(true).expect_err("outside").contains("temporary"));
+        fs::create_dir(mapping.join("PG_15_1")).expect("a folder");
+        assert!(check_creation(false).expect_err("in use").contains("another server"));
+        let link = data.join(PG_TBLSPC).join("16384");
+        std::os::unix::fs::symlink(&mapping, &link).expect("a link");
+        assert_eq!((check_creation(false), check_creation(true)), (Ok(()), Ok(())), "its own");
+        fs::remove_file(&link).expect("removed");
+        std::os::unix::fs::symlink(at("elsewhere"), &link).expect("a link");
+        assert!(check_creation(false).expect_err("mapped").contains("restored to"));
+    }
+
+    #[test]
+    fn counts_space_once_per_file_system() {
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let placed = |to: PathBuf| TablespaceMapping {
+            oid: 1,
+            from: PathBuf::from("/x"),
+            to,
+            bytes: 5,
+        };
+        let file_systems = required_space(&temp_dir.path().join("data"), 7, &[placed(temp_dir.path().join("a/b"))]).expect("queries free space");
+        assert_eq!(file_systems.len(), 1, "one file system");
+        assert_eq!((file_systems[0].needed_bytes, file_systems[0].places.len()), (12, 2));
+        assert!(file_systems[0].free_bytes > 0);
+        let other = [placed(PathBuf::from("/proc/x"))];
+        assert_eq!(required_space(temp_dir.path(), 7, &other).expect("queries free space").len(), 2);
+    }
+
+    #[test]
+    fn only_links_to_tablespaces_are_followed() {
+        let mut collector = TablespaceCollector::default();
+        collector.record_link("pg_tblspc/16384", "/srv/fast").expect("a tablespace");
+        collector.record_file("pg_tblspc/16384/PG_15_1/5/1", 7);
+        collector.record_file("base/5/1", 7);
+        assert_eq!(
+            collector.all(),
+            [Tablespace {
+                bytes: 7,
+                ..tablespace_at(16_384, "/srv/fast")
+            }]
+        );
+        for path in [
+            "pg_tblspc/16384",
+            "pg_wal",
+            "base/5",
+            "pg_tblspc/x",
+            "pg_tblspc/1/PG_15_1",
+        ] {
+            assert!(collector.record_link(path, "/etc").is_err(), "{path}");
+        }
+    }
+}

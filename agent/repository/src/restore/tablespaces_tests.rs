@@ -1,0 +1,310 @@
+//! Tests backing up, restoring and verifying servers with tablespaces.
+
+use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::config::RepositoryConfig;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::restore::tablespaces::{TablespaceMapping, TablespaceRemap, map_tablespaces, restored_sizes};
+use crate::backup::tar::tests::{entry, link};
+use crate::restore::{restore_into, restore_delta};
+use crate::verify::verify;
+use agent_core::pg::{Lsn, SystemId};
+use std::fs;
+use std::path::{Path, PathBuf};
+use tempfile::TempDir;
+
+const MIB: u64 = 1 << 20;
+const VERSION: &str = "PG_17_202406281";
+const PAGE: usize = 8192;
+
+struct Fixture {
+    folder: TempDir,
+    repository: Repository,
+}
+
+impl Fixture {
+    async fn new() -> Fixture {
+        let dir = tempfile::tempdir().expect("a folder");
+        fs::create_dir(dir.path().join("repository")).expect("a folder");
+        let config = RepositoryConfig::directory("near", dir.path().join("repository"));
+        let repository = Repository::open_to_write(&config, None).await.expect("opens");
+        Fixture { folder: dir, repository }
+    }
+
+    fn at(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn incarnation() -> IncarnationKey {
+        IncarnationKey::new("demo", SystemId(77))
+    }
+
+    async fn take(&self, id: &str, start: u64, parent: Option<&str>, files: &[Vec<u8>]) -> BackupMetadata {
+        let manifest = format!(
+            r#"{{"PostgreSQL-Backup-Manifest-Version": 2, "System-Identifier": 77, "Files": [],
+                "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}], "Manifest-Checksum": "x"}}"#,
+            Lsn(start),
+            Lsn(start + 1)
+        );
+        let end = [
+            entry("global/pg_control", b'0', &77_u64.to_le_bytes()),
+            entry("backup_manifest", b'0', manifest.as_bytes()),
+            vec![0; 1024],
+        ];
+        let identity = BackupIdentity {
+            id: id.to_owned(),
+            incarnation: Fixture::incarnation(),
+            system_id: SystemId(77),
+            node: "n1".to_owned(),
+            from_standby: true,
+            server_version: 170_000,
+            segment_bytes: MIB,
+            begun_ms: 1,
+            parent: parent.map(str::to_owned),
+        };
+        let repositories = std::slice::from_ref(&self.repository);
+        let mut writer = BackupWriter::begin(repositories, identity).await.expect("begins");
+        for file in files.iter().chain(&end) {
+            writer.write(file).await.expect("is taken");
+        }
+        writer.finish(2).await.expect("is finished")
+    }
+
+    /// Takes a full backup with two tablespaces.
+    async fn full(&self) -> BackupMetadata {
+        let files = [
+            link("pg_tblspc/16384", "/srv/fast"),
+            link("pg_tblspc/16385", "/srv/slow"),
+            entry(&format!("pg_tblspc/16384/{VERSION}"), b'5', b""),
+            entry(
+                &format!("pg_tblspc/16384/{VERSION}/5/1"),
+                b'0',
+                &vec![1; 2 * PAGE],
+            ),
+            entry(&format!("pg_tblspc/16384/{VERSION}/5/2"), b'0', b"dropped later"),
+            entry(&format!("pg_tblspc/16385/{VERSION}"), b'5', b""),
+            entry(&format!("pg_tblspc/16385/{VERSION}/5/3"), b'0', b"slow"),
+            entry("backup_label", b'0', b"START WAL LOCATION: x\n"),
+            entry("pg_tblspc", b'5', b""),
+        ];
+        self.take("full", 4 * MIB, None, &files).await
+    }
+
+    /// Takes an incremental backup of it, in which one page has changed, one file and one tablespace are dropped, and
+    /// one tablespace is new.
+    async fn incremental(&self) -> BackupMetadata {
+        let mut changed: Vec<u8> = [0xd3ae_1f0d_u32, 1, 2, 1]
+            .iter()
+            .flat_map(|word| word.to_le_bytes())
+            .collect();
+        changed.resize(PAGE, 0);
+        changed.extend(vec![9; PAGE]);
+        let label = format!("START WAL LOCATION: x\nINCREMENTAL FROM LSN: {}\n", Lsn(4 * MIB));
+        let files = [
+            link("pg_tblspc/16384", "/srv/fast"),
+            link("pg_tblspc/16386", "/srv/new"),
+            entry(&format!("pg_tblspc/16384/{VERSION}"), b'5', b""),
+            entry(
+                &format!("pg_tblspc/16384/{VERSION}/5/INCREMENTAL.1"),
+                b'0',
+                &changed,
+            ),
+            entry(&format!("pg_tblspc/16386/{VERSION}"), b'5', b""),
+            entry(&format!("pg_tblspc/16386/{VERSION}/5/4"), b'0', b"new"),
+            entry("backup_label", b'0', label.as_bytes()),
+            entry("pg_tblspc", b'5', b""),
+        ];
+        self.take("increment", 5 * MIB, Some("full"), &files).await
+    }
+
+    /// Maps each tablespace to `spaces/OID`.
+    fn temp_mappings(&self, backup: &BackupMetadata) -> Vec<TablespaceMapping> {
+        let remaps: Vec<TablespaceRemap> = backup
+            .tablespaces
+            .iter()
+            .map(|tablespace| TablespaceRemap::new(&tablespace.location, &self.at("spaces").join(tablespace.oid.to_string())))
+            .collect();
+        map_tablespaces(&backup.tablespaces, &remaps).expect("placed")
+    }
+
+    async fn restore(&self, backup: &BackupMetadata, mappings: &[TablespaceMapping]) -> Result<(), String> {
+        fs::create_dir_all(self.at("data")).expect("a folder");
+        restore_into(
+            &self.repository,
+            backup,
+            &self.at("data"),
+            mappings,
+            |_| (),
+            |_| Ok(()),
+        )
+        .await
+        .map(|_| ())
+        .map_err(|error| error.to_string())
+    }
+
+    fn read(&self, path: &str) -> Option<Vec<u8>> {
+        fs::read(self.at(path)).ok()
+    }
+}
+
+fn remove(path: &Path) {
+    fs::remove_dir_all(path).expect("removed");
+}
+
+#[tokio::test]
+async fn restores_tablespaces_to_mapped_locations() {
+    let fixture = Fixture::new().await;
+    let backup = fixture.full().await;
+    let known: Vec<(u32, u64)> = backup
+        .tablespaces
+        .iter()
+        .map(|tablespace| (tablespace.oid, tablespace.bytes))
+        .collect();
+    assert_eq!(known, [(16_384, 2 * PAGE as u64 + 13), (16_385, 4)]);
+    let json = serde_json::to_string(&backup).expect("json");
+    assert_eq!(serde_json::from_str::<BackupMetadata>(&json).expect("read"), backup);
+    fixture.restore(&backup, &fixture.temp_mappings(&backup))
+        .await
+        .expect("restored");
+    let slow = fixture.at("spaces/16385");
+    assert_eq!(
+        fs::read_link(fixture.at("data/pg_tblspc/16385")).expect("a link"),
+        slow
+    );
+    assert_eq!(
+        fixture.read(&format!("spaces/16385/{VERSION}/5/3")),
+        Some(b"slow".to_vec())
+    );
+    assert_eq!(
+        fixture.read(&format!("data/pg_tblspc/16384/{VERSION}/5/2")),
+        Some(b"dropped later".to_vec())
+    );
+    assert!(fixture.at("data/global/pg_control").exists());
+}
+
+#[tokio::test]
+async fn incremental_backup_determines_restored_tablespaces() {
+    let fixture = Fixture::new().await;
+    let full = fixture.full().await;
+    let backup = fixture.incremental().await;
+    let oids: Vec<u32> = backup.tablespaces.iter().map(|tablespace| tablespace.oid).collect();
+    assert_eq!(oids, [16_384, 16_386]);
+    assert_eq!(restored_sizes(&[&full, &backup]).1[0].bytes, full.tablespaces[0].bytes);
+    // The restore must not remove a directory that an agent has set aside.
+    let aside = fixture.at("spaces/16384/PG_17_202406281.before-restore-x");
+    fs::create_dir_all(&aside).expect("a folder");
+    fixture.restore(&backup, &fixture.temp_mappings(&backup))
+        .await
+        .expect("restored");
+    let changed = fixture
+        .read(&format!("spaces/16384/{VERSION}/5/1"))
+        .expect("is there");
+    assert!(
+        changed == [vec![1; PAGE], vec![9; PAGE]].concat(),
+        "the changed page over the old one"
+    );
+    assert_eq!(
+        fixture.read(&format!("spaces/16384/{VERSION}/5/2")),
+        None,
+        "a file that was dropped"
+    );
+    assert_eq!(
+        fixture.read(&format!("spaces/16386/{VERSION}/5/4")),
+        Some(b"new".to_vec())
+    );
+    assert!(!fixture.at("spaces/16385").exists() && !fixture.at("data/pg_tblspc/16385").exists());
+    assert!(aside.exists());
+}
+
+#[tokio::test]
+async fn rejects_bad_mapping_before_writing() {
+    let fixture = Fixture::new().await;
+    let backup = fixture.full().await;
+    let mappings = fixture.temp_mappings(&backup);
+    let message = fixture
+        .restore(&backup, &mappings[..1])
+        .await
+        .expect_err("one has no place");
+    assert!(
+        message.contains("no location specified for tablespace 16385"),
+        "{message}"
+    );
+    fs::create_dir_all(fixture.at("spaces/16385/PG_17_1")).expect("a folder");
+    let message = fixture.restore(&backup, &mappings).await.expect_err("it is in use");
+    assert!(message.contains("not empty"), "{message}");
+    assert!(!fixture.at("spaces/16384").exists() && !fixture.at("data/pg_tblspc").exists());
+    remove(&fixture.at("spaces"));
+    let inside: Vec<TablespaceMapping> = mappings
+        .iter()
+        .map(|mapping| TablespaceMapping {
+            to: fixture.at("data/x").join(mapping.oid.to_string()),
+            ..mapping.clone()
+        })
+        .collect();
+    fixture.restore(&backup, &inside)
+        .await
+        .expect_err("in the data directory");
+    fs::create_dir_all(fixture.at("data/global")).expect("a folder");
+    fs::write(fixture.at("data/global/pg_control"), 77_u64.to_le_bytes()).expect("written");
+    let delta_result = restore_delta(
+        &fixture.repository,
+        &backup,
+        &fixture.at("data"),
+        &inside,
+        |_| (),
+        |_| Ok(()),
+    )
+    .await;
+    let message = delta_result.expect_err("in the data directory").to_string();
+    assert!(message.contains("overlaps"), "{message}");
+    assert!(fixture.at("data/global/pg_control").exists(), "nothing was touched");
+}
+
+#[tokio::test]
+async fn detects_damage_in_a_tablespace() {
+    let fixture = Fixture::new().await;
+    let backup = fixture.full().await;
+    let incarnation = Fixture::incarnation();
+    let verified = verify(&fixture.repository, &incarnation, None, Some("full"), |_, _| {});
+    let verified = verified.await.expect("is read");
+    assert_eq!((verified.backups, verified.tablespaces), (1, 2));
+    let part = fixture.at("repository").join(Fixture::incarnation().part("full", 0));
+    let mut bytes = fs::read(&part).expect("a part");
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(&part, bytes).expect("damaged");
+    let verified = verify(&fixture.repository, &incarnation, None, Some("full"), |_, _| {});
+    let findings = verified.await.expect("is read").findings;
+    assert!(
+        findings
+            .iter()
+            .any(|finding| finding.key == Fixture::incarnation().part("full", 0))
+    );
+    fixture.restore(&backup, &fixture.temp_mappings(&backup))
+        .await
+        .expect_err("damaged");
+    assert!(!fixture.at("data/global/pg_control").exists(), "it cannot be started");
+}
+
+#[tokio::test]
+async fn rejects_links_other_than_tablespaces() {
+    let fixture = Fixture::new().await;
+    for path in ["pg_wal", "base/5", "pg_tblspc/../x"] {
+        let identity = BackupIdentity {
+            id: "bad".to_owned(),
+            incarnation: Fixture::incarnation(),
+            system_id: SystemId(77),
+            node: "n1".to_owned(),
+            from_standby: true,
+            server_version: 170_000,
+            segment_bytes: MIB,
+            begun_ms: 1,
+            parent: None,
+        };
+        let mut writer = BackupWriter::begin(std::slice::from_ref(&fixture.repository), identity)
+            .await
+            .expect("begins");
+        assert!(writer.write(&link(path, "/etc")).await.is_err(), "{path}");
+    }
+}

@@ -1,0 +1,533 @@
+//! Locates a recovery target in the archived WAL.
+//!
+//! The server recognizes the target when it gets there, but two choices must be made before it starts: the newest
+//! backup before a transaction or restore point, and the timeline of a target before a failover. If recovery ends
+//! before its target timeline begins, PostgreSQL writes a history in which that timeline ends before it starts.
+
+use crate::restore::abandoned::{TimelineNote, check_timeline};
+use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
+use crate::error::Error;
+use crate::wal::inventory::{Inventory, SegmentRange};
+use crate::format::layout::IncarnationKey;
+use crate::restore::restore_plan::{RestorePlan, RecoveryTarget, PlanError, RestoreRequest, plan_with_location};
+use crate::repository::Repository;
+use crate::wal::wal_name::{Segment, WalName};
+use crate::wal::wal_records::{RecordReader, main_data, record_type, xid};
+use agent_core::pg::{Lsn, TimelineId};
+use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{self, StreamExt};
+
+/// Limits on the segments that are read concurrently.
+const MAX_READ_AHEAD_BYTES: u64 = 64 << 20;
+const MAX_READ_AHEAD_SEGMENTS: u64 = 4;
+/// `RM_XLOG_ID`, `XLOG_RESTORE_POINT`
+const RESTORE_POINT: (u8, u8) = (0, 0x70);
+/// The resource manager of transactions. Its record types share their byte with a flag, which `XACT_OPMASK` masks.
+const RM_XACT_ID: u8 = 1;
+const XACT_OPMASK: u8 = 0x70;
+const COMMIT: u8 = 0;
+const ABORT: u8 = 0x20;
+const COMMIT_PREPARED: u8 = 0x30;
+const ABORT_PREPARED: u8 = 0x40;
+/// PostgreSQL's timestamp epoch, 2000-01-01, in Unix milliseconds.
+const POSTGRES_EPOCH_MS: i64 = 946_684_800_000;
+
+/// The timeline and position at which a recovery ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TargetLocation {
+    pub timeline: TimelineId,
+    /// The latest record at which recovery stops. `None` if the target does not precede a timeline switch, or is not
+    /// archived.
+    pub at: Option<Lsn>,
+}
+
+/// Like [`crate::restore::restore_plan()`], but first searches the archived WAL for the target if necessary. For a transaction or
+/// restore point, it may read all WAL since the oldest backup, newest first. Calls `progress` with the name of each segment
+/// read.
+///
+/// # Errors
+/// Explains why the restore cannot be planned.
+pub async fn plan_with_wal_search(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    progress: impl Fn(&str) + Send + Sync,
+) -> Result<RestorePlan, PlanError> {
+    let read = |segment: Segment| {
+        async move {
+            match repository.get_wal(incarnation, WalName::Segment(segment)).await {
+                Ok(fetched) => Ok(Some(fetched.content)),
+                // Skip the segment, because the target may be in another one.
+                Err(error) if error.is_missing() || matches!(error, Error::Damaged { .. }) => Ok(None),
+                Err(error) => Err(error),
+            }
+        }
+        .boxed()
+    };
+    plan_reading(&read, backups, inventory, request, &progress).await
+}
+
+pub(crate) async fn plan_reading(
+    read: &ReadSegment<'_>,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    progress: &(dyn Fn(&str) + Sync),
+) -> Result<RestorePlan, PlanError> {
+    let timeline_note = check_timeline(read, backups, inventory, request, progress).await?;
+    let request = &match timeline_note {
+        Some(TimelineNote::Abandoned { timeline }) => RestoreRequest {
+            timeline: Some(timeline),
+            ..*request
+        },
+        _ => *request,
+    };
+    let found = match locate(read, backups, inventory, request, progress).await {
+        Ok(found) => found,
+        // The restore can proceed, because the server finds a time or LSN without this search.
+        Err(_) if matches!(request.target, RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_)) => None,
+        Err(error) => return Err(PlanError::SearchFailed(error.to_string())),
+    };
+    Ok(RestorePlan {
+        timeline_note,
+        ..plan_with_location(backups, inventory, request, found)?
+    })
+}
+
+/// Returns an error if a plan has a time target and no later commit is archived, because the server could then not
+/// determine where to stop. Returns `None` if there is one, or if the WAL could not be read.
+pub async fn check_commit_after_target(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    inventory: &Inventory,
+    plan: &RestorePlan,
+) -> Option<PlanError> {
+    let RecoveryTarget::Time(at) = plan.target else {
+        return None;
+    };
+    let read = |segment: Segment| {
+        async move {
+            let fetched = repository.get_wal(incarnation, WalName::Segment(segment)).await?;
+            Ok(Some(fetched.content))
+        }
+        .boxed()
+    };
+    let search = TargetSearch {
+        read: &read,
+        progress: &|_| (),
+        inventory,
+        spans: plan.spans.clone(),
+        target: &plan.target,
+    };
+    let later = search.find_stop_before(Lsn(u64::MAX)).await;
+    matches!(later, Ok(None)).then(|| PlanError::TargetNotArchived {
+        target: crate::timestamp::show_briefly(at),
+        reach: plan.reach.clone(),
+        until: plan.reach_ms.map(crate::timestamp::format_millis).unwrap_or_default(),
+    })
+}
+
+pub(crate) type ReadSegment<'a> = dyn Fn(Segment) -> BoxFuture<'a, Result<Option<Vec<u8>>, Error>> + Sync + 'a;
+
+/// Searches for the target. Returns `None` if its location cannot affect the plan.
+pub(crate) async fn locate(
+    read: &ReadSegment<'_>,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    progress: &(dyn Fn(&str) + Sync),
+) -> Result<Option<TargetLocation>, Error> {
+    let needs_search = match request.target {
+        RecoveryTarget::Latest | RecoveryTarget::Immediate => false,
+        RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => request.timeline.is_none(),
+        RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => request.backup.is_none(),
+    };
+    let Some(to) = request
+        .timeline
+        .or(inventory.newest_timeline())
+        .filter(|_| needs_search)
+    else {
+        return Ok(None);
+    };
+    let candidates = complete_backups(backups, inventory).into_iter();
+    let candidates: Vec<&BackupMetadata> = candidates.filter(|entry| entry.can_reach(inventory, to)).collect();
+    let oldest = candidates.iter().min_by_key(|entry| entry.start);
+    let spans = oldest.and_then(|oldest| inventory.recovery_ranges(oldest.start_timeline(inventory), oldest.start, to));
+    let Some(spans) = spans else {
+        return Ok(None);
+    };
+    let search = TargetSearch {
+        read,
+        progress,
+        inventory,
+        spans,
+        target: request.target,
+    };
+    let switches = inventory
+        .histories
+        .get(&to)
+        .map(|history| history.switches.as_slice());
+    let switches = switches.unwrap_or_default();
+    let timeline_at = |at: Lsn| {
+        switches
+            .iter()
+            .find(|switch| at < switch.end)
+            .map_or(to, |switch| switch.timeline)
+    };
+    if let RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) = request.target {
+        let at = search.find_xid_or_name(&candidates).await?;
+        let timeline = at.map_or(to, timeline_at);
+        return Ok(Some(TargetLocation { timeline, at }));
+    }
+    for switch in switches.iter().filter(|switch| search.may_be_before(switch.end)) {
+        if let Some(at) = search.find_stop_before(switch.end).await? {
+            let timeline = timeline_at(at);
+            return Ok(Some(TargetLocation {
+                timeline,
+                at: Some(at),
+            }));
+        }
+    }
+    Ok(Some(TargetLocation {
+        timeline: to,
+        at: None,
+    }))
+}
+
+/// A backward search through the WAL of one timeline history.
+struct TargetSearch<'a, 'r> {
+    read: &'a ReadSegment<'r>,
+    progress: &'a (dyn Fn(&str) + Sync),
+    inventory: &'a Inventory,
+    spans: Vec<SegmentRange>,
+    target: &'a RecoveryTarget,
+}
+
+impl TargetSearch<'_, '_> {
+    /// Returns the archived segments up to `number`, newest first.
+    fn segments_backward_from(&self, number: u64) -> Vec<Segment> {
+        let bytes = self.inventory.segment_bytes;
+        let spans = self.spans.iter().rev();
+        let of_span = |span: &SegmentRange| {
+            let archived = self.inventory.segments.get(&span.timeline);
+            let (timeline, range) = (span.timeline, span.first..=span.last.min(number).max(span.first));
+            let archived = archived
+                .into_iter()
+                .flat_map(move |archived| archived.range(range.clone()).rev());
+            archived.map(move |at| (timeline, *at)).collect::<Vec<_>>()
+        };
+        let all = spans.flat_map(of_span).filter(|(_, at)| *at <= number);
+        all.map(|(timeline, at)| Segment::numbered(timeline, at, bytes))
+            .collect()
+    }
+
+    /// Scans the WAL before `end` for the target, newest segment first, until `is_enough` returns true.
+    async fn scan_backward(&self, end: Lsn, mut is_enough: impl FnMut(u64, SegmentMatch) -> bool) -> Result<(), Error> {
+        let bytes = self.inventory.segment_bytes.max(1);
+        let concurrency = usize::try_from((MAX_READ_AHEAD_BYTES / bytes).clamp(1, MAX_READ_AHEAD_SEGMENTS)).unwrap_or(1);
+        let segments = self.segments_backward_from(self.inventory.segment_number(end));
+        let reading = segments
+            .into_iter()
+            .map(|segment| (self.read)(segment).map(move |read| (segment, read)));
+        let mut reading = stream::iter(reading).buffered(concurrency);
+        let mut rest = Vec::new();
+        while let Some((segment, content)) = reading.next().await {
+            (self.progress)(&segment.to_string());
+            let content = content?.unwrap_or_default();
+            let mut reader = RecordReader::new(&content);
+            let continuation = std::mem::replace(&mut rest, reader.leading_continuation());
+            let mut scan = SegmentMatch::default();
+            while let Some(mut record) = reader.next_record() {
+                let at = Lsn(segment.start(bytes).0 + record.offset as u64);
+                if at >= end {
+                    break;
+                }
+                if record.is_truncated {
+                    record.bytes.extend(&continuation);
+                }
+                let stops = stops_at_record(self.target, at, &record.bytes);
+                scan.is_relevant |= stops.is_some();
+                scan.first = scan.first.or(stops.filter(|stops| *stops).map(|_| at));
+            }
+            if is_enough(segment.number(bytes), scan) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the target transaction or restore point. The server stops at the first match after its backup, so this
+    /// returns the first match after the newest backup that precedes a match.
+    async fn find_xid_or_name(&self, backups: &[&BackupMetadata]) -> Result<Option<Lsn>, Error> {
+        let mut found = None;
+        self.scan_backward(Lsn(u64::MAX), |number, scan| {
+            found = scan.first.or(found);
+            found.is_some_and(|at| {
+                let before = backups.iter().filter(|entry| entry.stop <= at);
+                let backup_start = before.max_by_key(|entry| entry.ended_ms).map(|entry| entry.start);
+                backup_start.is_none_or(|backup_start| number <= self.inventory.segment_number(backup_start))
+            })
+        })
+        .await?;
+        Ok(found)
+    }
+
+    /// Returns whether the target may precede the timeline switch at `end`. Commits before a switch are older than the
+    /// archiving of the new timeline's first segment.
+    fn may_be_before(&self, end: Lsn) -> bool {
+        match self.target {
+            RecoveryTarget::Lsn(lsn) => *lsn < end,
+            RecoveryTarget::Time(at) => {
+                let number = self.inventory.segment_number(end);
+                let next = self
+                    .spans
+                    .iter()
+                    .find(|span| span.contains(span.timeline, number));
+                let written = next.and_then(|span| self.inventory.written_ms.get(&(span.timeline, number)));
+                written.is_none_or(|written| *written >= at / 1_000)
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the latest record before `end` at which the server would stop, if any.
+    async fn find_stop_before(&self, end: Lsn) -> Result<Option<Lsn>, Error> {
+        let mut found = None;
+        self.scan_backward(end, |_, scan| {
+            found = scan.first;
+            scan.is_relevant
+        })
+        .await?;
+        Ok(found)
+    }
+}
+
+/// The result of scanning one segment for the target.
+#[derive(Debug, Default)]
+struct SegmentMatch {
+    /// Whether any record is relevant to the target.
+    is_relevant: bool,
+    /// The first record at which the server stops.
+    first: Option<Lsn>,
+}
+
+/// The time of a commit or abort record, in microseconds since 1970.
+pub(crate) fn commit_time(record: &[u8]) -> Option<i64> {
+    let (rmid, info) = record_type(record)?;
+    let ends = [COMMIT, ABORT, COMMIT_PREPARED, ABORT_PREPARED];
+    if rmid != RM_XACT_ID || !ends.contains(&(info & XACT_OPMASK)) {
+        return None;
+    }
+    Some(i64::from_le_bytes(*main_data(record)?.0.first_chunk()?).saturating_add(POSTGRES_EPOCH_MS * 1_000))
+}
+
+/// Returns whether recovery stops at this record, or `None` if the record is irrelevant to the target.
+pub(crate) fn stops_at_record(target: &RecoveryTarget, at: Lsn, record: &[u8]) -> Option<bool> {
+    let (rmid, info) = record_type(record)?;
+    let transaction = (rmid == RM_XACT_ID).then_some(info & XACT_OPMASK);
+    match target {
+        RecoveryTarget::Latest | RecoveryTarget::Immediate => None,
+        RecoveryTarget::Lsn(lsn) => Some(at >= *lsn),
+        RecoveryTarget::Time(us) => Some(commit_time(record)? > *us),
+        RecoveryTarget::Xid(wanted) => {
+            transaction.filter(|it| [COMMIT, ABORT].contains(it))?;
+            // The server also compares only the low 32 bits.
+            (u64::from(xid(record)?) == wanted & u64::from(u32::MAX)).then_some(true)
+        }
+        RecoveryTarget::Name(name) => {
+            let (data, _) = main_data(record).filter(|_| (rmid, info) == RESTORE_POINT)?;
+            let found = data.get(8..)?.split(|byte| *byte == 0).next()?;
+            (found == name.as_bytes()).then_some(true)
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::backup::backup_metadata::tests::entry;
+    use crate::wal::wal_records::tests::{SEGMENT, filler, record, wal};
+    use agent_core::pg::{TimelineHistory, TimelineSwitch};
+    use std::collections::BTreeMap;
+
+    const BYTES: u64 = SEGMENT as u64;
+    const MINUTE: i64 = 60_000;
+
+    fn pg_timestamp(ms: i64) -> [u8; 8] {
+        ((ms - POSTGRES_EPOCH_MS) * 1000).to_le_bytes()
+    }
+
+    pub(crate) fn commit(xid: u32, ms: i64) -> Vec<u8> {
+        let mut record = record(RM_XACT_ID, COMMIT | 0x80, &[&pg_timestamp(ms)[..], &[1; 40]].concat());
+        record[4..8].copy_from_slice(&xid.to_le_bytes());
+        record
+    }
+
+    pub(crate) fn restore_point(name: &str) -> Vec<u8> {
+        let mut data = pg_timestamp(0).to_vec();
+        data.extend(name.as_bytes());
+        data.resize(72, 0);
+        record(RESTORE_POINT.0, RESTORE_POINT.1, &data)
+    }
+
+    /// Timeline 1 has segments 1 to 6, and timeline 2 forks in the middle of segment 5. Each segment has commits whose
+    /// time in minutes and XID derive from its number.
+    struct Fixture {
+        inventory: Inventory,
+        wal: BTreeMap<Segment, Vec<u8>>,
+        backups: Vec<BackupMetadata>,
+    }
+
+    fn fixture() -> Fixture {
+        let mut segments = BTreeMap::new();
+        let mut inventory = Inventory {
+            segment_bytes: BYTES,
+            ..Inventory::default()
+        };
+        let fork = 5 * BYTES + BYTES / 2;
+        for (timeline, numbers) in [(1, 1..=6), (2, 5..=8)] {
+            for number in numbers {
+                let own = u32::try_from(number).expect("small");
+                let ms = i64::from(own) * MINUTE;
+                let mut records = vec![commit(own, ms), restore_point(&format!("in {number}"))];
+                if [3, 7].contains(&number) {
+                    records.push(restore_point("nightly"));
+                }
+                // The second half of the segment is specific to its timeline.
+                records.extend(filler(SEGMENT / 2));
+                records.push(commit(own + 100 * timeline, ms + MINUTE / 2));
+                let segment = Segment::numbered(TimelineId(timeline), number, BYTES);
+                segments.insert(segment, wal(48 * 4, &records).0);
+                let archived = inventory.segments.entry(TimelineId(timeline)).or_default();
+                archived.insert(number);
+                inventory
+                    .written_ms
+                    .insert((TimelineId(timeline), number), ms + MINUTE);
+            }
+        }
+        let switch = TimelineSwitch {
+            timeline: TimelineId(1),
+            end: Lsn(fork),
+        };
+        let second = TimelineHistory::new(TimelineId(2), vec![switch]);
+        inventory.histories.insert(TimelineId(2), second);
+        let backup =
+            |id, timeline, number: u64, ms| entry(id, timeline, number * BYTES, number * BYTES + 64, ms);
+        Fixture {
+            inventory,
+            wal: segments,
+            backups: vec![
+                backup("old", 1, 2, 2 * MINUTE),
+                backup("new", 1, 4, 4 * MINUTE),
+                backup("left", 1, 6, 6 * MINUTE),
+                backup("last", 2, 7, 7 * MINUTE),
+            ],
+        }
+    }
+
+    impl Fixture {
+        async fn locate_target(&self, target: &RecoveryTarget, timeline: Option<u32>) -> Option<(u32, Option<u64>)> {
+            let request = RestoreRequest {
+                target,
+                backup: None,
+                timeline: timeline.map(TimelineId),
+            };
+            let read = |segment: Segment| {
+                let content = self.wal.get(&segment).cloned();
+                async move { Ok(content) }.boxed()
+            };
+            let found = locate(&read, &self.backups, &self.inventory, &request, &|_| ()).await;
+            let found = found.expect("nothing fails")?;
+            Some((found.timeline.0, found.at.map(|at| at.0 / BYTES)))
+        }
+    }
+
+    #[tokio::test]
+    async fn finds_xid_or_restore_point_in_current_history() {
+        let fixture = fixture();
+        let name = |name: &str| RecoveryTarget::Name(name.to_owned());
+        for (target, timeline, found) in [
+            (RecoveryTarget::Xid(3), None, (1, Some(3))),
+            (RecoveryTarget::Xid(5 + (7 << 32)), None, (1, Some(5))),
+            (RecoveryTarget::Xid(205), None, (2, Some(5))),
+            (RecoveryTarget::Xid(105), None, (2, None)),
+            (RecoveryTarget::Xid(105), Some(1), (1, Some(5))),
+            (RecoveryTarget::Xid(106), Some(1), (1, Some(6))),
+            (name("in 4"), None, (1, Some(4))),
+            (name("in 8"), None, (2, Some(8))),
+            (name("in"), None, (2, None)),
+            // The backup in segment 7 precedes the restore point there, so the one in segment 3 is not reached.
+            (name("nightly"), None, (2, Some(7))),
+            (name("nightly"), Some(1), (1, Some(3))),
+        ] {
+            let located = fixture.locate_target(&target, timeline).await;
+            assert_eq!(located, Some(found), "{target:?} {timeline:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn duplicate_restore_point_resolves_to_first_after_backup() {
+        let mut fixture = fixture();
+        fixture.backups.retain(|entry| entry.id == "old");
+        let located = fixture.locate_target(&RecoveryTarget::Name("nightly".to_owned()), None).await;
+        assert_eq!(located, Some((1, Some(3))), "the server stops there");
+    }
+
+    #[tokio::test]
+    async fn time_after_last_commit_has_no_stopping_point() {
+        let fixture = fixture();
+        let read = |segment: Segment| {
+            let content = fixture.wal.get(&segment).cloned();
+            async move { Ok(content) }.boxed()
+        };
+        let newest = &fixture.backups[3];
+        let spans = fixture
+            .inventory
+            .recovery_ranges(TimelineId(2), newest.start, TimelineId(2));
+        let last = 8 * MINUTE + MINUTE / 2;
+        for (ms, has_later_commit) in [(last - 1, true), (last, false)] {
+            let target = RecoveryTarget::time_ms(ms);
+            let search = TargetSearch {
+                read: &read,
+                progress: &|_| (),
+                inventory: &fixture.inventory,
+                spans: spans.clone().expect("a line"),
+                target: &target,
+            };
+            let later = search.find_stop_before(Lsn(u64::MAX)).await.expect("nothing fails");
+            assert_eq!(later.is_some(), has_later_commit, "{ms}");
+        }
+    }
+
+    #[tokio::test]
+    async fn time_target_resolves_to_timeline_active_then() {
+        let mut fixture = fixture();
+        let half = MINUTE / 2;
+        for (target, found) in [
+            (RecoveryTarget::time_ms(4 * MINUTE), (1, Some(5))),
+            (RecoveryTarget::time_ms(5 * MINUTE - 1), (1, Some(5))),
+            // The next commit is on timeline 2.
+            (RecoveryTarget::time_ms(5 * MINUTE), (2, None)),
+            (RecoveryTarget::time_ms(7 * MINUTE), (2, None)),
+            (RecoveryTarget::Lsn(Lsn(4 * BYTES)), (1, Some(5))),
+            (RecoveryTarget::Lsn(Lsn(5 * BYTES + BYTES / 2)), (2, None)),
+            (RecoveryTarget::Lsn(Lsn(5 * BYTES + BYTES / 2 - 1)), (2, None)),
+        ] {
+            assert_eq!(fixture.locate_target(&target, None).await, Some(found), "{target:?}");
+            assert_eq!(fixture.locate_target(&target, Some(2)).await, None, "the operator's choice");
+        }
+        // Nothing of timeline 2 is archived yet.
+        fixture.inventory.segments.remove(&TimelineId(2));
+        fixture.backups.truncate(2);
+        let before = fixture.locate_target(&RecoveryTarget::time_ms(4 * MINUTE), None).await;
+        assert_eq!(
+            before,
+            Some((1, Some(4))),
+            "a commit follows {half} ms later"
+        );
+        let unknown = fixture.locate_target(&RecoveryTarget::time_ms(4 * MINUTE + half), None).await;
+        assert_eq!(unknown, Some((2, None)));
+    }
+}

@@ -1,0 +1,429 @@
+//! Retention of auxiliary objects, meaning those other than backups and their WAL.
+//!
+//! * Objects in `quarantine/` and `diverged/` expire when they are older than the policy's `aside`.
+//! * A drill result expires when it is older than the policy's `evidence` and its backup is gone.
+//! * A manual dump expires at its `keep_until_ms`. Without one, it is kept.
+//! * An unfinished dump expires after two days without a write.
+//!
+//! The data key of an expired item is deleted with it. WAL data keys are kept: each has only a few hundred bytes, and a
+//! running agent may be about to use it.
+//!
+//! As with backups, items are marked first, and deleted after the grace period if they are still expired.
+
+use super::sweep::Sweeper;
+use super::{ABANDONED_BACKUP_MS, RetentionSnapshot};
+use crate::dump::{Dump, dumps};
+use crate::format::envelope::{Kind, hash};
+use crate::error::Error;
+use crate::format::keys::is_key_of;
+use crate::format::layout::IncarnationKey;
+use crate::retention::pins::drills;
+use crate::repository::Repository;
+use crate::retention::RetentionPolicy;
+use crate::store::ListedObject;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The kind of an auxiliary item. `Evidence` is a drill result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AuxiliaryKind {
+    Quarantine,
+    Diverged,
+    Evidence,
+    Dump,
+    UnfinishedDump,
+}
+
+/// An auxiliary item that is to be deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ExpiringItem {
+    pub sort: AuxiliaryKind,
+    /// The object's key, or the dump's ID.
+    pub name: String,
+    pub stored_bytes: u64,
+    /// When the item was marked, in Unix milliseconds. `None` if it is not marked yet.
+    pub marked_ms: Option<i64>,
+    /// When the item may be deleted.
+    pub due_ms: i64,
+    /// The item's objects, in deletion order.
+    #[serde(skip)]
+    keys: Vec<String>,
+    /// The name prefix of the item's data keys.
+    #[serde(skip)]
+    data_key: Option<String>,
+}
+
+/// Marks an auxiliary item for deletion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct ItemMarker {
+    name: String,
+    marked_ms: i64,
+    due_ms: i64,
+    /// The name prefix of the item's data keys. A run that resumes the deletion may find no other trace of the item.
+    #[serde(default)]
+    data_key: Option<String>,
+}
+
+/// A snapshot of all auxiliary objects and their markers.
+#[derive(Default)]
+pub(super) struct AuxiliaryObjects {
+    quarantine: Vec<ListedObject>,
+    diverged: Vec<ListedObject>,
+    drill_results: Vec<(ListedObject, String)>,
+    dumps: Vec<Dump>,
+    dump_objects: Vec<ListedObject>,
+    /// Maps the name of each marked item to its marker's key and content.
+    marks: BTreeMap<String, (String, ItemMarker)>,
+}
+
+impl AuxiliaryObjects {
+    pub(super) async fn load(repository: &Repository, incarnation: &IncarnationKey) -> Result<AuxiliaryObjects, Error> {
+        let backups: BTreeMap<String, String> = drills(repository, incarnation)
+            .await?
+            .into_iter()
+            .map(|(key, drill)| (key, drill.backup))
+            .collect();
+        let drill_results = repository.list(&incarnation.drills()).await?.into_iter();
+        let drill_results = drill_results.filter_map(|listed| {
+            let backup = backups.get(&listed.key)?.clone();
+            Some((listed, backup))
+        });
+        let marks: Vec<(String, ItemMarker)> = repository.read_all(&incarnation.auxiliary_markers()).await?;
+        Ok(AuxiliaryObjects {
+            quarantine: repository.list(&incarnation.quarantines()).await?,
+            diverged: repository.list(&incarnation.diverged_dir()).await?,
+            drill_results: drill_results.collect(),
+            dump_objects: repository.list(&incarnation.dumps()).await?,
+            // List the metadata after the objects, so that a dump that finishes meanwhile is not taken for an
+            // unfinished one.
+            dumps: dumps(repository, incarnation).await?,
+            marks: marks
+                .into_iter()
+                .map(|(key, mark)| (mark.name.clone(), (key, mark)))
+                .collect(),
+        })
+    }
+
+    /// Returns the items that `policy` expires. `snapshot` provides the existing backups.
+    pub(super) fn expiring(&self, incarnation: &IncarnationKey, snapshot: &RetentionSnapshot, policy: &RetentionPolicy, now_ms: i64) -> Vec<ExpiringItem> {
+        let backups: BTreeSet<&str> = snapshot.backups.iter().map(|entry| entry.id.as_str()).collect();
+        let older = |age_ms: i64| {
+            let since = now_ms.saturating_sub(age_ms);
+            move |listed: &&ListedObject| listed.modified_ms < since
+        };
+        let object = |sort, listed: &ListedObject| ExpiringItem {
+            sort,
+            name: listed.key.clone(),
+            stored_bytes: listed.bytes,
+            marked_ms: None,
+            due_ms: 0,
+            keys: vec![listed.key.clone()],
+            data_key: None,
+        };
+        let expired_in = |sort, all: &'_ [ListedObject]| -> Vec<ExpiringItem> {
+            let old = all.iter().filter(older(policy.aside.ms));
+            old.map(|listed| object(sort, listed)).collect()
+        };
+        let mut all = expired_in(AuxiliaryKind::Quarantine, &self.quarantine);
+        all.extend(expired_in(AuxiliaryKind::Diverged, &self.diverged));
+        let drill_results = self.drill_results.iter().filter(|(listed, backup)| {
+            older(policy.evidence.ms)(&listed) && !backups.contains(backup.as_str())
+        });
+        all.extend(drill_results.map(|(listed, _)| ExpiringItem {
+            data_key: listed.key.rsplit('/').next().map(str::to_owned),
+            ..object(AuxiliaryKind::Evidence, listed)
+        }));
+        all.extend(self.expiring_dumps(incarnation, now_ms));
+        for expiring in &mut all {
+            let mark = self.marks.get(&expiring.name).map(|(_, mark)| mark);
+            expiring.marked_ms = mark.map(|mark| mark.marked_ms);
+            expiring.due_ms = mark.map_or(now_ms.saturating_add(policy.grace.ms), |mark| mark.due_ms);
+        }
+        all
+    }
+
+    fn expiring_dumps(&self, incarnation: &IncarnationKey, now_ms: i64) -> Vec<ExpiringItem> {
+        let mut objects: BTreeMap<&str, Vec<&ListedObject>> = BTreeMap::new();
+        let dumps_prefix = format!("{}/", incarnation.dumps());
+        for listed in &self.dump_objects {
+            let id = listed
+                .key
+                .strip_prefix(&dumps_prefix)
+                .and_then(|rest| rest.split('/').next());
+            if let Some(id) = id {
+                objects.entry(id).or_default().push(listed);
+            }
+        }
+        let mut found = Vec::new();
+        for (id, objects) in objects {
+            let dump = self.dumps.iter().find(|dump| dump.id == id);
+            let (sort, is_expired) = match dump {
+                Some(dump) => (AuxiliaryKind::Dump, dump.keep_until_ms.is_some_and(|until| until < now_ms)),
+                None => {
+                    let newest = objects.iter().map(|listed| listed.modified_ms).max();
+                    let since = now_ms.saturating_sub(ABANDONED_BACKUP_MS);
+                    (AuxiliaryKind::UnfinishedDump, newest.is_some_and(|newest| newest < since))
+                }
+            };
+            if !is_expired {
+                continue;
+            }
+            // Delete the metadata first, so that a partly deleted dump is never listed.
+            let entry = incarnation.dump(id);
+            let rest = objects
+                .iter()
+                .map(|listed| listed.key.clone())
+                .filter(|key| *key != entry);
+            found.push(ExpiringItem {
+                sort,
+                name: id.to_owned(),
+                stored_bytes: objects.iter().map(|listed| listed.bytes).sum(),
+                marked_ms: None,
+                due_ms: 0,
+                keys: std::iter::once(entry.clone()).chain(rest).collect(),
+                data_key: Some(id.to_owned()),
+            });
+        }
+        found
+    }
+
+    /// Returns whether any object of the item `name` remains.
+    fn has_objects_of(&self, incarnation: &IncarnationKey, name: &str) -> bool {
+        let dump_prefix = format!("{}/{name}/", incarnation.dumps());
+        let objects = self.quarantine.iter().chain(&self.diverged);
+        let mut objects = objects.chain(self.drill_results.iter().map(|(listed, _)| listed));
+        objects.any(|listed| listed.key == name)
+            || self
+                .dump_objects
+                .iter()
+                .any(|listed| listed.key.starts_with(&dump_prefix))
+    }
+
+    /// Marks the expired items, unmarks the others, and deletes those that are due.
+    pub(super) async fn mark_and_sweep(
+        &self,
+        sweeper: &mut Sweeper<'_>,
+        expiring: &[ExpiringItem],
+    ) -> Result<(), Error> {
+        let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
+        for (name, (key, mark)) in &self.marks {
+            if expiring.iter().any(|item| item.name == *name) {
+                continue;
+            }
+            if !self.has_objects_of(incarnation, name) {
+                delete_data_keys(sweeper, mark.data_key.as_deref()).await?;
+            }
+            repository.delete(key).await?;
+        }
+        for item in expiring {
+            let mark = incarnation.auxiliary_marker(&hash(item.name.as_bytes())[..16]);
+            if item.marked_ms.is_none() {
+                let marker = ItemMarker {
+                    name: item.name.clone(),
+                    marked_ms: sweeper.now_ms,
+                    due_ms: item.due_ms,
+                    data_key: item.data_key.clone(),
+                };
+                repository
+                    .create_json(mark.clone(), Kind::Mark, &item.name, &marker)
+                    .await?;
+            }
+            if item.due_ms > sweeper.now_ms {
+                continue;
+            }
+            if let Some((first, rest)) = item.keys.split_first() {
+                sweeper.delete_all(vec![first.clone()]).await?;
+                sweeper.delete_all(rest.to_vec()).await?;
+            }
+            delete_data_keys(sweeper, item.data_key.as_deref()).await?;
+            sweeper.deleted.beside += 1;
+            sweeper.deleted.stored_bytes += item.stored_bytes;
+            repository.delete(&mark).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn delete_data_keys(sweeper: &mut Sweeper<'_>, id: Option<&str>) -> Result<(), Error> {
+    let Some(id) = id else { return Ok(()) };
+    let keys = sweeper.repository.list(&sweeper.incarnation.keys()).await?.into_iter();
+    let matching = keys.map(|listed| listed.key).filter(|key| is_key_of(key, id));
+    sweeper.delete_all(matching.collect()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dump::DumpWriter;
+    use crate::retention::expiry::{ExpiryReport, expire};
+    use crate::store::faulty_store::{FaultyStore, keys};
+    use crate::retention::RetentionPeriod;
+    use agent_core::pg::SystemId;
+    use object_store::ObjectStore;
+    use object_store::memory::InMemory;
+    use std::sync::Arc;
+
+    const DAY: i64 = 86_400_000;
+
+    fn incarnation() -> IncarnationKey {
+        IncarnationKey::new("demo", SystemId(1))
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
+    fn in_days(days: i64) -> i64 {
+        let now = std::time::SystemTime::now()
+            .duration_since(std::time::UNIX_EPOCH)
+            .expect("after 1970");
+        i64::try_from(now.as_millis()).expect("fits") + days * DAY
+    }
+
+    async fn open(store: Arc<dyn ObjectStore>) -> Repository {
+        Repository::from_store(store).await.expect("opens")
+    }
+
+    async fn dump(repository: &Repository, id: &str, keep_until_ms: Option<i64>, finishes: bool) {
+        let metadata = Dump {
+            keep_until_ms,
+            ..Dump::new(id, &incarnation())
+        };
+        let writer = DumpWriter::begin(std::slice::from_ref(repository), &incarnation(), metadata).await;
+        let mut writer = writer.expect("begins");
+        // For an unfinished dump, write a full part so that it is uploaded.
+        let bytes = if finishes { 1000 } else { 16 << 20 };
+        writer.write(&vec![7; bytes]).await.expect("takes it");
+        if finishes {
+            writer.finish(1).await.expect("ends");
+        }
+    }
+
+    /// Returns a store with one item of each kind.
+    async fn populated_store() -> Arc<InMemory> {
+        let inner = Arc::new(InMemory::new());
+        let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
+        for key in [
+            incarnation().quarantine("000000010000000000000003", "n1", "aaaa"),
+            incarnation().diverged("000000010000000000000004", "n1", "bbbb"),
+        ] {
+            let name = key.clone();
+            repository
+                .create(key, Kind::Mark, &name, BTreeMap::new(), b"x".to_vec())
+                .await
+                .expect("is created");
+        }
+        let found = br#"{"succeeded": true, "backup": "gone"}"#.to_vec();
+        repository
+            .put_drill_result(&incarnation(), "drill-1", found)
+            .await
+            .expect("is kept");
+        dump(&repository, "kept", None, true).await;
+        dump(&repository, "later", Some(in_days(1000)), true).await;
+        dump(&repository, "over", Some(in_days(-1)), true).await;
+        dump(&repository, "half", None, false).await;
+        for (id, suffix) in [
+            ("over", "0123456789abcdef"),
+            ("kept", "0123456789abcdef"),
+            ("wal", "00"),
+        ] {
+            let name = format!("{id}-{suffix}");
+            let key = incarnation().key(&name);
+            let object = repository
+                .encode_object(Kind::Key, &name, BTreeMap::new(), b"{}", None)
+                .await;
+            repository
+                .store
+                .create(&key, object.expect("is sealed"))
+                .await
+                .expect("is created");
+        }
+        inner
+    }
+
+    async fn run(repository: &Repository, at_ms: i64, dry_run: bool) -> Result<ExpiryReport, Error> {
+        let policy = RetentionPolicy {
+            within: Some(RetentionPeriod { ms: DAY }),
+            ..RetentionPolicy::default()
+        };
+        expire(repository, &incarnation(), &policy, at_ms, &[], dry_run).await
+    }
+
+    fn kinds(expiry: &ExpiryReport) -> Vec<AuxiliaryKind> {
+        let mut kinds: Vec<AuxiliaryKind> = expiry.beside.iter().map(|item| item.sort).collect();
+        kinds.sort();
+        kinds
+    }
+
+    #[tokio::test]
+    async fn items_are_marked_then_deleted_after_grace() {
+        let inner = populated_store().await;
+        let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
+        use AuxiliaryKind::{Diverged, Dump, Evidence, Quarantine, UnfinishedDump};
+        for (days, expected) in [
+            (0, vec![Dump]),
+            (3, vec![Dump, UnfinishedDump]),
+            (89, vec![Dump, UnfinishedDump]),
+            (91, vec![Quarantine, Diverged, Dump, UnfinishedDump]),
+            (366, vec![Quarantine, Diverged, Evidence, Dump, UnfinishedDump]),
+        ] {
+            let before = keys(&inner).await;
+            let snapshot = run(&repository, in_days(days), true).await.expect("previews");
+            assert_eq!(kinds(&snapshot), expected, "after {days} days");
+            assert_eq!(keys(&inner).await, before, "a preview changes nothing");
+        }
+        let before = keys(&inner).await;
+        let marked = run(&repository, in_days(366), false).await.expect("marks");
+        assert_eq!(marked.deleted.beside, 0);
+        let with_marks = keys(&inner).await;
+        assert!(
+            before.iter().all(|key| with_marks.contains(key)),
+            "marking deletes nothing"
+        );
+        // A change of policy or clock removes a marker, and the grace period restarts.
+        run(&repository, in_days(91), false).await.expect("unmarks");
+        let again = run(&repository, in_days(368), false).await.expect("marks");
+        assert_eq!(again.deleted.beside, 4, "all but the drill result");
+        let last = run(&repository, in_days(370), false).await.expect("sweeps");
+        assert_eq!((last.deleted.beside, kinds(&last)), (1, vec![Evidence]));
+        let remaining = keys(&inner).await;
+        let mut expected: Vec<String> = before;
+        expected.retain(|key| {
+            ["/quarantine/", "/diverged/", "/drills/", "/over", "/half"]
+                .iter()
+                .all(|gone| !key.contains(gone))
+        });
+        assert_eq!(remaining, expected, "only the items and their data keys are deleted");
+    }
+
+    #[tokio::test]
+    async fn deletion_resumes_after_crash_at_any_call() {
+        let base = populated_store().await;
+        let clean = Arc::new(base.fork());
+        let repository = open(Arc::clone(&clean) as Arc<dyn ObjectStore>).await;
+        run(&repository, in_days(366), false).await.expect("marks");
+        run(&repository, in_days(368), false).await.expect("sweeps");
+        let expected = keys(&clean).await;
+        let mut crashes = 0;
+        for effect in [false, true] {
+            for calls in 1.. {
+                let inner = Arc::new(base.fork());
+                let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
+                run(&repository, in_days(366), false).await.expect("marks");
+                let victim = open(FaultyStore::crashing_after(&inner, calls + 2, effect)).await;
+                let swept = run(&victim, in_days(368), false).await;
+                let remaining = crate::dump::dumps(&repository, &incarnation()).await.expect("lists");
+                for dump in &remaining {
+                    let read = crate::dump::read_dump(&repository, dump, |_| Ok(())).await;
+                    assert!(read.is_ok(), "killed at {calls}: {} is incomplete", dump.id);
+                }
+                run(&repository, in_days(368), false).await.expect("goes on");
+                run(&repository, in_days(368), false).await.expect("goes on");
+                assert_eq!(keys(&inner).await, expected, "killed at {calls}, effect {effect}");
+                if swept.is_ok() {
+                    break;
+                }
+                crashes += 1;
+            }
+        }
+        assert!(crashes > 20, "only {crashes} crash points");
+    }
+}

@@ -1,0 +1,557 @@
+//! Tests retention under crashes at any store call, concurrent runs, and races with pins and new backups.
+
+use super::*;
+use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup::backup_metadata::{BackupMetadata, backups};
+use crate::format::envelope::Kind;
+use crate::store::faulty_store::{FaultyStore, keys};
+use crate::wal::inventory::inventory;
+use crate::retention::pins::{Pin, pin, pins, unpin};
+use crate::retention::RetentionPeriod;
+use crate::backup::tar;
+use crate::wal::wal_name::Segment;
+use agent_core::pg::{Lsn, SystemId, TimelineId};
+use object_store::ObjectStore;
+use object_store::memory::InMemory;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+const MIB: u64 = 1 << 20;
+const DAY: i64 = 86_400_000;
+
+pub(super) fn incarnation() -> IncarnationKey {
+    IncarnationKey::new("demo", SystemId(1))
+}
+
+/// Returns a time `days` after the current time of the store's clock.
+#[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
+pub(super) fn days_from_now(days: i64) -> i64 {
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .expect("after 1970");
+    i64::try_from(now.as_millis()).expect("fits") + days * DAY
+}
+
+/// Returns a tar archive of a data directory that needs WAL from `start` to `stop`.
+fn archive(start: u64, stop: u64) -> Vec<u8> {
+    let manifest = format!(
+        r#"{{"Files": [], "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}]}}"#,
+        Lsn(start),
+        Lsn(stop)
+    );
+    [
+        tar::tests::entry("global/pg_control", b'0', &[7; 8192]),
+        tar::tests::entry("backup_manifest", b'0', manifest.as_bytes()),
+        vec![0; 1024],
+    ]
+    .concat()
+}
+
+pub(super) async fn back_up(
+    repository: &Repository,
+    id: &str,
+    segment: u64,
+    parent: Option<&str>,
+) -> Result<BackupMetadata, Error> {
+    let identity = BackupIdentity {
+        id: id.to_owned(),
+        incarnation: incarnation(),
+        system_id: SystemId(1),
+        node: "n1".to_owned(),
+        from_standby: true,
+        server_version: 180_000,
+        segment_bytes: MIB,
+        begun_ms: days_from_now(0) + i64::try_from(segment).expect("small") * 1000,
+        parent: parent.map(str::to_owned),
+    };
+    let ended_ms = identity.begun_ms + 500;
+    let mut writer = BackupWriter::begin(std::slice::from_ref(repository), identity).await?;
+    writer
+        .write(&archive(segment * MIB + 40, segment * MIB + 400))
+        .await?;
+    writer.finish(ended_ms).await
+}
+
+/// Returns a store with backups f1, i1, f2 and f3, WAL segments 1 to 20, and the leftovers of an interrupted backup.
+async fn populated_store() -> Arc<InMemory> {
+    let inner = Arc::new(InMemory::new());
+    let repository = Repository::from_store(Arc::clone(&inner) as Arc<dyn ObjectStore>)
+        .await
+        .expect("opens");
+    for number in 1..=20 {
+        let segment = Segment::numbered(TimelineId(1), number, MIB);
+        let key = incarnation().segment(segment);
+        let name = segment.to_string();
+        // Add incompressible bytes, because the segment size is not taken from very small objects.
+        let mut content = vec![0; 1 << 20];
+        for (at, byte) in content.iter_mut().take(600).enumerate() {
+            *byte = blake3::hash(&[number as u8, at as u8, (at >> 8) as u8]).as_bytes()[0];
+        }
+        repository
+            .create(key, Kind::Segment, &name, BTreeMap::new(), content)
+            .await
+            .expect("is created");
+    }
+    for (id, segment, parent) in [
+        ("f1", 3, None),
+        ("i1", 6, Some("f1")),
+        ("f2", 9, None),
+        ("f3", 15, None),
+    ] {
+        back_up(&repository, id, segment, parent).await.expect("is made");
+    }
+    let debris = incarnation().part("debris", 0);
+    repository
+        .create(
+            debris,
+            Kind::Part,
+            "debris/000000",
+            BTreeMap::new(),
+            b"half".to_vec(),
+        )
+        .await
+        .expect("is created");
+    inner
+}
+
+fn forked(inner: &InMemory) -> Arc<InMemory> {
+    Arc::new(inner.fork())
+}
+
+pub(super) async fn open(inner: &Arc<InMemory>) -> Repository {
+    Repository::from_store(Arc::clone(inner) as Arc<dyn ObjectStore>)
+        .await
+        .expect("opens")
+}
+
+pub(super) fn policy(grace_days: i64) -> RetentionPolicy {
+    RetentionPolicy {
+        last: Some(1),
+        grace: RetentionPeriod { ms: grace_days * DAY },
+        ..RetentionPolicy::default()
+    }
+}
+
+/// Asserts that every listed backup has all its content and WAL. Returns the backup IDs.
+async fn assert_restorable(repository: &Repository, case: &str) -> BTreeSet<String> {
+    let present = inventory(repository, &incarnation()).await.expect("lists");
+    let all = backups(repository, &incarnation()).await.expect("lists");
+    for entry in &all {
+        assert_eq!(entry.missing_wal(&present), [], "{case}: {} lacks WAL", entry.id);
+        assert!(
+            crate::backup::backup_metadata::chain(&all, &entry.id).is_some(),
+            "{case}: {}",
+            entry.id
+        );
+        for number in 0..entry.parts.len() {
+            let read = repository.read(&incarnation().part(&entry.id, number)).await;
+            assert!(read.is_ok(), "{case}: {}: {read:?}", entry.id);
+        }
+    }
+    assert_eq!(present.wal_gaps(), [], "{case}: retention left a gap");
+    all.into_iter().map(|entry| entry.id).collect()
+}
+
+/// Returns the store's keys, without their random components.
+async fn normalized_keys(inner: &InMemory) -> Vec<String> {
+    let mut found = keys(inner).await;
+    for key in &mut found {
+        if key.contains("/expired/") {
+            key.truncate(key.rfind('/').expect("a folder"));
+        }
+    }
+    found.dedup();
+    found
+}
+
+async fn run(repository: &Repository, now_ms: i64) -> Result<ExpiryReport, Error> {
+    expire(repository, &incarnation(), &policy(1), now_ms, &[], false).await
+}
+
+#[tokio::test]
+async fn expired_backups_are_marked_then_deleted_after_grace() {
+    let inner = populated_store().await;
+    let repository = open(&inner).await;
+    let before = keys(&inner).await;
+    let preview = expire_with_progress(&repository, &incarnation(), &policy(1), days_from_now(3), &[], true, &|_| {})
+        .await
+        .expect("previews");
+    assert_eq!(keys(&inner).await, before, "a preview changes nothing");
+    let names: Vec<&str> = preview.going.iter().map(|going| going.backup.as_str()).collect();
+    assert_eq!(names, ["f1", "i1", "f2", "debris"]);
+    let backups_of = |windows: Option<Vec<RestoreWindow>>| -> Vec<Vec<String>> {
+        windows
+            .into_iter()
+            .flatten()
+            .map(|window| window.backups)
+            .collect()
+    };
+    assert_eq!(backups_of(preview.before), [["f1", "i1", "f2", "f3"]]);
+    assert_eq!(backups_of(preview.after), [["f3"]]);
+    assert!(preview.wal_bytes > 0);
+
+    let first = run(&repository, days_from_now(3)).await.expect("runs");
+    assert_eq!(first.deleted, DeletionSummary::default());
+    assert_eq!(assert_restorable(&repository, "marked").await.len(), 4);
+    assert_eq!(deletion_due_times(&repository, &incarnation()).await.expect("lists").len(), 4);
+    let early = run(&repository, days_from_now(3) + DAY / 2).await.expect("runs");
+    assert_eq!(early.deleted, DeletionSummary::default());
+    let second = run(&repository, days_from_now(5)).await.expect("runs");
+    assert_eq!(second.deleted.backups, ["debris", "f2", "i1", "f1"]);
+    assert_eq!(second.deleted.segments, 14);
+    let remaining = assert_restorable(&repository, "swept").await;
+    assert_eq!(remaining, BTreeSet::from(["f3".to_owned()]));
+    let keys = keys(&inner).await;
+    for gone in ["f1", "i1", "f2", "debris", "expiring"] {
+        assert!(
+            !keys.iter().any(|key| key.contains(&format!("/{gone}"))),
+            "{gone}: {keys:?}"
+        );
+    }
+    let third = run(&repository, days_from_now(6)).await.expect("runs");
+    assert_eq!(third.deleted, DeletionSummary::default());
+}
+
+#[tokio::test]
+async fn pin_during_grace_keeps_backup_and_its_parent() {
+    let inner = populated_store().await;
+    let repository = open(&inner).await;
+    run(&repository, days_from_now(3)).await.expect("marks");
+    let new_pin = Pin {
+        backup: "i1".to_owned(),
+        until_ms: None,
+        hold: false,
+        reason: "audit".to_owned(),
+        at_ms: 0,
+    };
+    pin(&repository, &incarnation(), &new_pin).await.expect("is pinned");
+    let swept = run(&repository, days_from_now(5)).await.expect("sweeps");
+    assert_eq!(swept.deleted.backups, ["debris", "f2"]);
+    assert_eq!(swept.rescued, ["f1", "i1"]);
+    assert_eq!(assert_restorable(&repository, "pinned").await.len(), 3);
+    assert_eq!(
+        unpin(&repository, &incarnation(), "i1", true).await.expect("lists"),
+        0,
+        "no hold"
+    );
+    assert_eq!(unpin(&repository, &incarnation(), "i1", false).await.expect("lists"), 1);
+    let again = run(&repository, days_from_now(7)).await.expect("marks");
+    assert_eq!(again.deleted.backups, [""; 0], "a new grace begins");
+    run(&repository, days_from_now(9)).await.expect("sweeps");
+    assert_eq!(assert_restorable(&repository, "swept").await.len(), 1);
+    assert!(pin(&repository, &incarnation(), &new_pin).await.is_err(), "it is gone");
+}
+
+#[tokio::test]
+async fn keeps_only_backups_with_successful_drills() {
+    let inner = populated_store().await;
+    let repository = open(&inner).await;
+    for (id, backup, succeeded) in [("d1", "i1", true), ("d2", "f2", false)] {
+        let evidence = serde_json::json!({
+            "id": id, "node": "n2", "succeeded": succeeded, "backup": backup, "began_unix_ms": 7, "timeline": 1,
+        });
+        repository
+            .create_json(format!("{}/drills/{id}", incarnation()), Kind::Mark, id, &evidence)
+            .await
+            .expect("is written");
+    }
+    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(5)).await.expect("sweeps");
+    let remaining = assert_restorable(&repository, "proven").await;
+    assert_eq!(remaining, ["f1", "f3", "i1"].map(str::to_owned).into());
+}
+
+#[tokio::test]
+async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
+    let base = populated_store().await;
+    let clean = forked(&base);
+    let repository = open(&clean).await;
+    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(5)).await.expect("sweeps");
+    let expected = normalized_keys(&clean).await;
+    let mut crashes = 0;
+    for effect in [false, true] {
+        for calls in 1.. {
+            let inner = forked(&base);
+            // Allow for the calls that opening the repository makes.
+            let faulty = FaultyStore::crashing_after(&inner, calls + 10, effect);
+            let victim = Repository::from_store(faulty).await.expect("opens");
+            let marking = run(&victim, days_from_now(3)).await;
+            let sweeping = match &marking {
+                Ok(_) => run(&victim, days_from_now(5)).await.map(drop),
+                Err(_) => Err(Error::Refused {
+                    name: String::new(),
+                    why: String::new(),
+                }),
+            };
+            let case = format!("killed at call {calls}, effect {effect}");
+            let repository = open(&inner).await;
+            let remaining = assert_restorable(&repository, &case).await;
+            assert!(remaining.contains("f3"), "{case}");
+            if marking.is_err() {
+                assert_eq!(remaining.len(), 4, "{case}: gone without its grace");
+            }
+            run(&repository, days_from_now(5)).await.expect("goes on");
+            assert_restorable(&repository, &case).await;
+            run(&repository, days_from_now(7)).await.expect("goes on");
+            assert_restorable(&repository, &case).await;
+            assert_eq!(normalized_keys(&inner).await, expected, "{case}");
+            if sweeping.is_ok() {
+                break;
+            }
+            crashes += 1;
+        }
+    }
+    assert!(crashes > 100, "only {crashes} crash points");
+}
+
+#[tokio::test]
+async fn concurrent_runs_equal_one_run() {
+    let base = populated_store().await;
+    let clean = forked(&base);
+    let repository = open(&clean).await;
+    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(5)).await.expect("sweeps");
+    let expected = normalized_keys(&clean).await;
+    for seed in 0..60 {
+        let inner = forked(&base);
+        let one = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
+            .await
+            .expect("opens");
+        let two = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 77_777))
+            .await
+            .expect("opens");
+        for day in [3, 5] {
+            let (a, b) = tokio::join!(run(&one, days_from_now(day)), run(&two, days_from_now(day)));
+            a.expect("runs");
+            b.expect("runs");
+            assert_restorable(&one, &format!("seed {seed} day {day}")).await;
+        }
+        run(&one, days_from_now(7)).await.expect("cleans up");
+        assert_eq!(normalized_keys(&inner).await, expected, "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn accepted_pin_survives_concurrent_sweep() {
+    let base = populated_store().await;
+    run(&open(&base).await, days_from_now(3)).await.expect("marks");
+    let (mut granted, mut refused) = (0, 0);
+    for seed in 0..120 {
+        let inner = forked(&base);
+        let sweeper = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
+            .await
+            .expect("opens");
+        let pinner = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 99_999))
+            .await
+            .expect("opens");
+        let new_pin = Pin {
+            backup: "f2".to_owned(),
+            until_ms: None,
+            hold: seed % 2 == 0,
+            reason: String::new(),
+            at_ms: 0,
+        };
+        let pinning = async {
+            for _ in 0..seed * 6 {
+                tokio::task::yield_now().await;
+            }
+            pin(&pinner, &incarnation(), &new_pin).await
+        };
+        let (swept, pinned) = tokio::join!(run(&sweeper, days_from_now(5)), pinning);
+        swept.expect("runs");
+        let case = format!("seed {seed}: {pinned:?}");
+        let remaining = assert_restorable(&pinner, &case).await;
+        if pinned.is_ok() {
+            granted += 1;
+            assert!(remaining.contains("f2"), "{case}");
+            run(&pinner, days_from_now(8)).await.expect("runs");
+            run(&pinner, days_from_now(10)).await.expect("runs");
+            assert!(assert_restorable(&pinner, &case).await.contains("f2"), "{case}");
+        } else {
+            refused += 1;
+            assert_eq!(pins(&pinner, &incarnation()).await.expect("lists"), [], "{case}");
+        }
+    }
+    assert!(
+        granted > 5 && refused > 5,
+        "{granted} granted, {refused} refused: the race was not exercised"
+    );
+}
+
+#[tokio::test]
+async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
+    let base = populated_store().await;
+    run(&open(&base).await, days_from_now(3)).await.expect("marks");
+    let (mut finished, mut refused) = (0, 0);
+    for seed in 0..120 {
+        let inner = forked(&base);
+        let sweeper = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
+            .await
+            .expect("opens");
+        let writer = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 55_555))
+            .await
+            .expect("opens");
+        let writing = async {
+            for _ in 0..seed * 6 {
+                tokio::task::yield_now().await;
+            }
+            back_up(&writer, "late", 10, Some("f2")).await
+        };
+        let sweeping = async {
+            // The writer compresses on other threads, so on a busy machine it would never win the race.
+            while seed % 4 == 0
+                && !keys(&inner)
+                    .await
+                    .iter()
+                    .any(|key| key.ends_with("late/manifest"))
+            {
+                tokio::task::yield_now().await;
+            }
+            run(&sweeper, days_from_now(5)).await
+        };
+        let (swept, written) = tokio::join!(sweeping, writing);
+        swept.expect("runs");
+        let case = format!("seed {seed}: {written:?}");
+        let all = backups(&writer, &incarnation()).await.expect("lists");
+        for entry in &all {
+            assert!(
+                crate::backup::backup_metadata::chain(&all, &entry.id).is_some(),
+                "{case}: {}",
+                entry.id
+            );
+        }
+        let present = all.iter().any(|entry| entry.id == "late");
+        assert_eq!(present, written.is_ok(), "{case}");
+        if present {
+            finished += 1;
+        } else {
+            refused += 1;
+        }
+    }
+    assert!(
+        finished > 5 && refused > 5,
+        "{finished} finished, {refused} refused: the race was not exercised"
+    );
+}
+
+#[tokio::test]
+async fn backup_deleted_as_abandoned_cannot_finish() {
+    let inner = populated_store().await;
+    let repository = open(&inner).await;
+    let identity = BackupIdentity {
+        id: "slow".to_owned(),
+        incarnation: incarnation(),
+        system_id: SystemId(1),
+        node: "n1".to_owned(),
+        from_standby: true,
+        server_version: 180_000,
+        segment_bytes: MIB,
+        begun_ms: days_from_now(0),
+        parent: None,
+    };
+    let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), identity)
+        .await
+        .expect("begins");
+    let long = [
+        tar::tests::entry("base/1", b'0', &vec![1; 17 << 20]),
+        archive(15 * MIB + 40, 15 * MIB + 400),
+    ]
+    .concat();
+    writer.write(&long).await.expect("takes it");
+    // Wait until the first part is uploaded.
+    while !keys(&inner).await.iter().any(|key| key.contains("slow/parts")) {
+        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+    }
+    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(5)).await.expect("sweeps");
+    assert!(
+        !keys(&inner).await.iter().any(|key| key.contains("slow")),
+        "the abandoned backup was deleted"
+    );
+    let late = writer.finish(days_from_now(5)).await;
+    assert!(late.is_err(), "{late:?}");
+    let remaining = backups(&repository, &incarnation()).await.expect("lists");
+    assert!(!remaining.iter().any(|entry| entry.id == "slow"));
+}
+
+#[tokio::test]
+async fn running_backup_is_never_expired() {
+    let inner = populated_store().await;
+    let repository = open(&inner).await;
+    let expiring = |busy: &'static [&'static str]| {
+        let (repository, busy) = (
+            repository.clone(),
+            busy.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(),
+        );
+        async move {
+            // The store's clock dates all objects to now, so use a time in the distant future.
+            let seen = expire(&repository, &incarnation(), &policy(0), i64::MAX / 2, &busy, true).await;
+            let going = seen.expect("previews").going.into_iter();
+            going.map(|going| going.backup).collect::<Vec<String>>()
+        }
+    };
+    assert_eq!(expiring(&[]).await, ["f1", "i1", "f2", "debris"]);
+    assert_eq!(
+        expiring(&["debris"]).await,
+        ["f1", "i1", "f2"],
+        "nothing but parts so far"
+    );
+    assert_eq!(
+        expiring(&["i1"]).await,
+        ["f2", "debris"],
+        "a backup that awaits its WAL keeps its parent too"
+    );
+    expire(
+        &repository,
+        &incarnation(),
+        &policy(0),
+        i64::MAX / 2,
+        &["f2".to_owned(), "debris".to_owned()],
+        false,
+    )
+    .await
+    .expect("goes");
+    assert_eq!(
+        assert_restorable(&repository, "busy").await,
+        BTreeSet::from(["f2".to_owned(), "f3".to_owned()])
+    );
+    assert!(keys(&inner).await.contains(&incarnation().part("debris", 0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn tolerates_many_pins_and_reports_slow_store() {
+    let inner = populated_store().await;
+    let repository = open(&inner).await;
+    run(&repository, days_from_now(3)).await.expect("marks");
+    for _ in 0..100 {
+        let kept = Pin {
+            backup: "f3".to_owned(),
+            until_ms: None,
+            hold: false,
+            reason: String::new(),
+            at_ms: 1,
+        };
+        pin(&repository, &incarnation(), &kept).await.expect("is pinned");
+    }
+    // Reading the pins sequentially would exceed the time limit of the check.
+    for (latency, is_deleted) in [(Duration::from_secs(1), true), (Duration::from_secs(10), false)] {
+        let inner = forked(&inner);
+        let slow = Repository::from_store(FaultyStore::slow(&inner, latency, Duration::ZERO))
+            .await
+            .expect("opens");
+        let done = run(&slow, days_from_now(5)).await.expect("runs");
+        let gone = done.deleted.backups.contains(&"f2".to_owned());
+        assert_eq!(
+            (gone, done.put_off.is_empty()),
+            (is_deleted, is_deleted),
+            "{latency:?}: {done:?}"
+        );
+        let is_explained = done
+            .put_off
+            .first()
+            .is_none_or(|one| one.why.contains("the storage is slow"));
+        assert!(is_explained, "{:?}", done.put_off);
+    }
+}

@@ -1,0 +1,248 @@
+//! Executes retention decisions in two phases: mark, then sweep.
+//!
+//! A run marks the expired objects. A later run deletes those that have been marked for the policy's grace period and
+//! are still expired. Any number of runs may be concurrent, and each may crash at any point: after every step, all
+//! listed backups are restorable, and the next run resumes.
+//!
+//! The order of the steps matters:
+//! * The grace period follows the mark, so that a mistyped policy can be noticed before anything is deleted.
+//! * The "deletion begun" marker precedes the check for pins and incremental backups. Their writers also write first
+//!   and check afterward, so one always sees the other.
+//! * Metadata is deleted before content, so that a restore never chooses a partly deleted backup.
+//! * Incremental backups are deleted before their parents, so that no chain loses its start.
+//! * Backups are deleted before WAL, and the policy is evaluated again in between, so that every listed backup keeps
+//!   its WAL.
+//! * WAL deletions are recorded before they happen, so that they never look like gaps.
+//!
+//! This module creates only markers. It deletes only what the policy has expired, obsolete pins, the leftovers of
+//! abandoned backups, and the objects that `auxiliary_objects` selects.
+
+mod auxiliary_objects;
+mod snapshot;
+mod sweep;
+mod wal;
+
+#[cfg(test)]
+mod faults_tests;
+#[cfg(test)]
+mod listing_tests;
+
+pub use auxiliary_objects::{ExpiringItem, AuxiliaryKind};
+pub(crate) use wal::expired as expired_wal;
+
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::retention::{RetentionPolicy, RetentionDecision, RestoreWindow};
+use auxiliary_objects::AuxiliaryObjects;
+use snapshot::RetentionSnapshot;
+use serde::{Deserialize, Serialize};
+use sweep::Sweeper;
+
+/// An unfinished backup counts as abandoned if it has not been written to for this long.
+const ABANDONED_BACKUP_MS: i64 = 2 * 86_400_000;
+
+/// Marks a backup for deletion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tombstone {
+    pub backup: String,
+    pub marked_ms: i64,
+    pub due_ms: i64,
+}
+
+/// A backup that is to be deleted, and when.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ExpiringBackup {
+    pub backup: String,
+    /// False for the leftovers of an abandoned backup.
+    pub finished: bool,
+    pub stored_bytes: u64,
+    /// When the backup was marked, in Unix milliseconds. `None` if it is not marked yet.
+    pub marked_ms: Option<i64>,
+    /// When the backup may be deleted.
+    pub due_ms: i64,
+}
+
+/// A backup whose deletion was due but was deferred.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DeferredDeletion {
+    pub backup: String,
+    pub why: String,
+}
+
+/// The objects that one run deleted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct DeletionSummary {
+    pub backups: Vec<String>,
+    pub segments: u64,
+    /// The number of auxiliary items deleted; see [`ExpiringItem`].
+    pub beside: u64,
+    pub objects: u64,
+    pub stored_bytes: u64,
+}
+
+/// The result of a retention run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ExpiryReport {
+    pub verdict: RetentionDecision,
+    /// The backups to delete, in their state before this run.
+    pub going: Vec<ExpiringBackup>,
+    /// The stored size of the expired WAL.
+    pub wal_bytes: u64,
+    /// The auxiliary items to delete, in their state before this run.
+    pub beside: Vec<ExpiringItem>,
+    pub deleted: DeletionSummary,
+    /// The due deletions that were deferred.
+    pub put_off: Vec<DeferredDeletion>,
+    /// The backups that were marked earlier but are now retained.
+    pub rescued: Vec<String>,
+    /// The restore windows before this run. Only [`expire_with_progress`] determines them.
+    pub before: Option<Vec<RestoreWindow>>,
+    /// The restore windows after all expired objects have been deleted.
+    pub after: Option<Vec<RestoreWindow>>,
+}
+
+/// Applies `policy` to an incarnation: marks expired objects, and deletes those that are due. With `dry_run`, changes
+/// nothing. `running_backups` lists the backups that the cluster reports as running. Any other unfinished backup counts as
+/// abandoned after two days without a write.
+///
+/// # Errors
+/// Fails if the store is unavailable or backup metadata is damaged. The next run resumes.
+pub async fn expire(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
+    now_ms: i64,
+    running_backups: &[String],
+    dry_run: bool,
+) -> Result<ExpiryReport, Error> {
+    expire_until_done(repository, incarnation, policy, now_ms, running_backups, dry_run, None).await
+}
+
+/// Like [`expire`], but reports the number of deleted objects as it proceeds, and lists all WAL to compute the restore
+/// windows.
+pub async fn expire_with_progress(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
+    now_ms: i64,
+    running_backups: &[String],
+    dry_run: bool,
+    progress: &(dyn Fn(u64) + Sync),
+) -> Result<ExpiryReport, Error> {
+    expire_until_done(repository, incarnation, policy, now_ms, running_backups, dry_run, Some(progress)).await
+}
+
+async fn expire_until_done(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
+    now_ms: i64,
+    running_backups: &[String],
+    dry_run: bool,
+    progress: Option<&(dyn Fn(u64) + Sync)>,
+) -> Result<ExpiryReport, Error> {
+    let run = || expire_once(repository, incarnation, policy, now_ms, running_backups, dry_run, progress);
+    let mut outcome = run().await;
+    while let Err(error) = &outcome
+        && error.is_full()
+        && repository.release_ballast_file().await?
+    {
+        outcome = run().await;
+    }
+    if !dry_run {
+        repository.refill_ballast().await;
+    }
+    outcome
+}
+
+async fn expire_once(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    policy: &RetentionPolicy,
+    now_ms: i64,
+    running_backups: &[String],
+    dry_run: bool,
+    progress: Option<&(dyn Fn(u64) + Sync)>,
+) -> Result<ExpiryReport, Error> {
+    let (snapshot, decision) = RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
+    let (before, after) = match progress {
+        Some(_) => Some(snapshot.windows(repository, incarnation, &decision).await?).unzip(),
+        None => (None, None),
+    };
+    let auxiliary = AuxiliaryObjects::load(repository, incarnation).await?;
+    let mut expiry = ExpiryReport {
+        beside: auxiliary.expiring(incarnation, &snapshot, policy, now_ms),
+        going: expiring_backups(&snapshot, &decision, policy, now_ms),
+        wal_bytes: decision.wal.iter().map(|range| range.stored_bytes).sum(),
+        deleted: DeletionSummary::default(),
+        put_off: Vec::new(),
+        rescued: snapshot.rescued(&decision, now_ms),
+        before,
+        after,
+        verdict: decision,
+    };
+    if dry_run {
+        return Ok(expiry);
+    }
+    let mut sweeper = Sweeper {
+        repository,
+        incarnation,
+        policy,
+        now_ms,
+        deleted: DeletionSummary::default(),
+        deferred: Vec::new(),
+        progress: progress.unwrap_or(&|_| {}),
+    };
+    sweeper.resume_interrupted_deletions(&snapshot, &expiry.rescued).await?;
+    sweeper.mark(&snapshot, &expiry).await?;
+    sweeper.sweep_backups(&snapshot, &expiry.going).await?;
+    // Evaluate the policy again, so that WAL retention is based on the backups that exist now.
+    let (snapshot, decision) = RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
+    wal::mark_and_sweep(&mut sweeper, &snapshot, &decision).await?;
+    auxiliary.mark_and_sweep(&mut sweeper, &expiry.beside).await?;
+    expiry.deleted = sweeper.deleted;
+    expiry.put_off = sweeper.deferred;
+    Ok(expiry)
+}
+
+/// Returns when each marked backup may be deleted, in Unix milliseconds.
+pub async fn deletion_due_times(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<std::collections::BTreeMap<String, i64>, Error> {
+    let tombstones: Vec<(String, Tombstone)> = repository.read_all(&incarnation.tombstones()).await?;
+    Ok(tombstones
+        .into_iter()
+        .map(|(_, tombstone)| (tombstone.backup, tombstone.due_ms))
+        .collect())
+}
+
+fn expiring_backups(snapshot: &RetentionSnapshot, decision: &RetentionDecision, policy: &RetentionPolicy, now_ms: i64) -> Vec<ExpiringBackup> {
+    let mark_times = |id: &str| {
+        let tombstone = snapshot.tombstones.get(id);
+        let due = tombstone.map_or(now_ms.saturating_add(policy.grace.ms), |tombstone| tombstone.due_ms);
+        (tombstone.map(|tombstone| tombstone.marked_ms), due)
+    };
+    let finished = decision.expired.iter().map(|expired| {
+        let (marked_ms, due_ms) = mark_times(&expired.backup);
+        ExpiringBackup {
+            backup: expired.backup.clone(),
+            finished: true,
+            stored_bytes: expired.stored_bytes,
+            marked_ms,
+            due_ms,
+        }
+    });
+    let abandoned = snapshot.abandoned(now_ms).map(|(id, stored_bytes)| {
+        let (marked_ms, due_ms) = mark_times(id);
+        ExpiringBackup {
+            backup: id.clone(),
+            finished: false,
+            stored_bytes,
+            marked_ms,
+            due_ms,
+        }
+    });
+    finished.chain(abandoned).collect()
+}

@@ -1,0 +1,157 @@
+//! Reads the state of an incarnation that retention decisions are based on.
+
+use super::{ABANDONED_BACKUP_MS, Tombstone};
+use crate::backup::backup_metadata::{BackupMetadata, backups};
+use crate::error::Error;
+use crate::wal::inventory::{Inventory, inventory};
+use crate::format::layout::IncarnationKey;
+use crate::wal::listing::UnlistedDirectories;
+use crate::retention::pins::{Pin, DrillProof, pins, drill_proofs};
+use crate::repository::Repository;
+use crate::retention::{RetentionInput, RetentionPolicy, RetentionDecision, RestoreWindow, decide, windows};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The backups, WAL, pins and markers of an incarnation at one time.
+pub(super) struct RetentionSnapshot {
+    /// See [`RetentionInput::successors`].
+    pub successors: Vec<BackupMetadata>,
+    pub backups: Vec<BackupMetadata>,
+    /// The archived WAL, without the directories in which every segment is needed.
+    pub inventory: Inventory,
+    pub unlisted: UnlistedDirectories,
+    pub pins: Vec<Pin>,
+    pub drill_proofs: Vec<DrillProof>,
+    /// The IDs of backups that are in progress.
+    pub running_backups: Vec<String>,
+    pub tombstones: BTreeMap<String, Tombstone>,
+    /// Maps each backup whose deletion has begun to the start time, by the store's clock.
+    pub deletions_begun: BTreeMap<String, i64>,
+    /// The backups that have objects but no metadata, by ID.
+    pub unfinished: BTreeMap<String, UnfinishedBackup>,
+}
+
+#[derive(Default)]
+pub(super) struct UnfinishedBackup {
+    pub stored_bytes: u64,
+    pub newest_ms: i64,
+}
+
+impl RetentionSnapshot {
+    /// Reads the repository, and applies `policy`.
+    pub(super) async fn evaluate(
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        running_backups: &[String],
+        policy: &RetentionPolicy,
+        now_ms: i64,
+    ) -> Result<(RetentionSnapshot, RetentionDecision), Error> {
+        let mut snapshot = RetentionSnapshot::load(repository, incarnation, running_backups).await?;
+        let needed = snapshot.apply_policy(policy, now_ms).needed;
+        snapshot.unlisted
+            .list_outside(repository, incarnation, &needed, &mut snapshot.inventory)
+            .await?;
+        let decision = snapshot.apply_policy(policy, now_ms);
+        Ok((snapshot, decision))
+    }
+
+    async fn load(repository: &Repository, incarnation: &IncarnationKey, running_backups: &[String]) -> Result<RetentionSnapshot, Error> {
+        let ids = repository.store.list_dirs(&incarnation.backups()).await?;
+        let backups = backups(repository, incarnation).await?;
+        let mut unfinished: BTreeMap<String, UnfinishedBackup> = BTreeMap::new();
+        for id in ids
+            .iter()
+            .filter(|id| !backups.iter().any(|entry| entry.id == **id))
+        {
+            for listed in repository.list(&format!("{}/{id}", incarnation.backups())).await? {
+                let backup = unfinished.entry(id.clone()).or_default();
+                backup.stored_bytes += listed.bytes;
+                backup.newest_ms = backup.newest_ms.max(listed.modified_ms);
+            }
+        }
+        let tombstones: Vec<(String, Tombstone)> = repository.read_all(&incarnation.tombstones()).await?;
+        let mut deletions_begun = BTreeMap::new();
+        for listed in repository.list(&incarnation.deletion_markers()).await? {
+            let id = listed.key.rsplit('/').next().unwrap_or_default();
+            deletions_begun.insert(id.to_owned(), listed.modified_ms);
+        }
+        let (inventory, unlisted) = UnlistedDirectories::partial_inventory(repository, incarnation, &backups).await?;
+        let successors = crate::retention::succession::successor_backups(repository, incarnation, &inventory).await?;
+        Ok(RetentionSnapshot {
+            inventory,
+            unlisted,
+            pins: pins(repository, incarnation).await?,
+            drill_proofs: drill_proofs(repository, incarnation).await?,
+            running_backups: running_backups.to_vec(),
+            successors,
+            tombstones: tombstones
+                .into_iter()
+                .map(|(_, tombstone)| (tombstone.backup.clone(), tombstone))
+                .collect(),
+            deletions_begun,
+            unfinished,
+            backups,
+        })
+    }
+
+    fn apply_policy(&self, policy: &RetentionPolicy, now_ms: i64) -> RetentionDecision {
+        decide(
+            policy,
+            &RetentionInput {
+                backups: &self.backups,
+                successors: &self.successors,
+                inventory: &self.inventory,
+                pins: &self.pins,
+                proofs: &self.drill_proofs,
+                running_backups: &self.running_backups,
+                now_ms,
+            },
+        )
+    }
+
+    /// Returns the restore windows before and after the decision is executed. Gaps can be anywhere, so this lists all
+    /// WAL.
+    pub(super) async fn windows(
+        &self,
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        decision: &RetentionDecision,
+    ) -> Result<(Vec<RestoreWindow>, Vec<RestoreWindow>), Error> {
+        let mut inventory = inventory(repository, incarnation).await?;
+        let before = windows(&self.backups, &inventory);
+        for range in &decision.wal {
+            for number in range.span.first..=range.span.last {
+                inventory.remove_segment(range.span.timeline, number);
+            }
+        }
+        let expired_ids: BTreeSet<&str> = decision.expired.iter().map(|it| it.backup.as_str()).collect();
+        let kept = self
+            .backups
+            .iter()
+            .filter(|entry| !expired_ids.contains(entry.id.as_str()));
+        let kept: Vec<BackupMetadata> = kept.cloned().collect();
+        Ok((before, windows(&kept, &inventory)))
+    }
+
+    /// Returns the abandoned backups, with the stored size of their leftovers.
+    pub(super) fn abandoned(&self, now_ms: i64) -> impl Iterator<Item = (&String, u64)> {
+        let since = now_ms.saturating_sub(ABANDONED_BACKUP_MS);
+        let abandoned = self
+            .unfinished
+            .iter()
+            .filter(move |(id, backup)| backup.newest_ms < since && !self.running_backups.contains(id));
+        abandoned.map(|(id, backup)| (id, backup.stored_bytes))
+    }
+
+    /// Returns the marked backups that are no longer expired.
+    pub(super) fn rescued(&self, decision: &RetentionDecision, now_ms: i64) -> Vec<String> {
+        let abandoned_ids: BTreeSet<&String> = self.abandoned(now_ms).map(|(id, _)| id).collect();
+        let is_expiring = |id: &String| {
+            abandoned_ids.contains(id) || decision.expired.iter().any(|expired| expired.backup == *id)
+        };
+        let exists = |id: &String| {
+            self.unfinished.contains_key(id) || self.backups.iter().any(|entry| entry.id == *id)
+        };
+        let rescued = self.tombstones.keys().filter(|id| exists(id) && !is_expiring(id));
+        rescued.cloned().collect()
+    }
+}

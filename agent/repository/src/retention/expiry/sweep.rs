@@ -1,0 +1,206 @@
+//! Marks expired backups, and deletes those that are due.
+
+use super::snapshot::RetentionSnapshot;
+use super::{DeletionSummary, ExpiryReport, ExpiringBackup, DeferredDeletion, Tombstone};
+use crate::backup::backup_metadata::backups;
+use crate::format::envelope::Kind;
+use crate::error::Error;
+use crate::format::keys::is_key_of;
+use crate::format::layout::IncarnationKey;
+use crate::retention::pins::{pins, drill_proofs};
+use crate::repository::Repository;
+use crate::retention::{RetentionInput, RetentionPolicy, decide};
+use crate::store::CreateOutcome;
+use futures::StreamExt;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The number of objects deleted concurrently.
+const CONCURRENCY: usize = 8;
+/// The maximum duration of the final check before a deletion. If it takes longer, the backup is left to the next run.
+const CHECK_TIME_LIMIT: Duration = Duration::from_secs(60);
+/// A deletion that began this long ago counts as abandoned.
+const ABANDONED_DELETION_MS: i64 = 3_600_000;
+
+pub(super) struct Sweeper<'a> {
+    pub repository: &'a Repository,
+    pub incarnation: &'a IncarnationKey,
+    pub policy: &'a RetentionPolicy,
+    pub now_ms: i64,
+    pub deleted: DeletionSummary,
+    pub deferred: Vec<DeferredDeletion>,
+    /// Called with the number of objects deleted so far.
+    pub progress: &'a (dyn Fn(u64) + Sync),
+}
+
+impl Sweeper<'_> {
+    /// Finishes deleting the backups whose metadata is already gone, and removes stale deletion markers of retained
+    /// backups.
+    pub(super) async fn resume_interrupted_deletions(
+        &mut self,
+        snapshot: &RetentionSnapshot,
+        rescued: &[String],
+    ) -> Result<(), Error> {
+        for (id, since) in &snapshot.deletions_begun {
+            if !snapshot.backups.iter().any(|entry| entry.id == *id) {
+                // The backup's writer may be about to write the metadata. It then checks for our marker, and deletes
+                // the metadata again.
+                self.delete_remains(id).await?;
+            } else if rescued.contains(id) && since.saturating_add(ABANDONED_DELETION_MS) < self.now_ms {
+                self.repository.delete(&self.incarnation.deletion_marker(id)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks the expired backups, and unmarks the others.
+    pub(super) async fn mark(&self, snapshot: &RetentionSnapshot, expiry: &ExpiryReport) -> Result<(), Error> {
+        for expiring in expiry.going.iter().filter(|expiring| expiring.marked_ms.is_none()) {
+            let tombstone = Tombstone {
+                backup: expiring.backup.clone(),
+                marked_ms: self.now_ms,
+                due_ms: expiring.due_ms,
+            };
+            let key = self.incarnation.tombstone(&expiring.backup);
+            self.repository
+                .create_json(key, Kind::Mark, &expiring.backup, &tombstone)
+                .await?;
+        }
+        for id in &expiry.rescued {
+            self.repository.delete(&self.incarnation.tombstone(id)).await?;
+        }
+        // A marker without a backup is the leftover of an interrupted run.
+        for id in snapshot.tombstones.keys() {
+            let exists = snapshot.unfinished.contains_key(id) || snapshot.backups.iter().any(|entry| entry.id == *id);
+            if !exists {
+                self.repository.delete(&self.incarnation.tombstone(id)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn sweep_backups(&mut self, snapshot: &RetentionSnapshot, expiring: &[ExpiringBackup]) -> Result<(), Error> {
+        // Delete the newest first, so that an incremental backup is deleted before its parent.
+        let now_ms = self.now_ms;
+        for expiring in expiring.iter().rev().filter(|expiring| expiring.due_ms <= now_ms) {
+            self.sweep(snapshot, expiring).await?;
+        }
+        Ok(())
+    }
+
+    async fn sweep(&mut self, snapshot: &RetentionSnapshot, expiring: &ExpiringBackup) -> Result<(), Error> {
+        let (id, mark) = (&expiring.backup, self.incarnation.deletion_marker(&expiring.backup));
+        let check_started = Instant::now();
+        let tombstone = Tombstone {
+            backup: id.clone(),
+            marked_ms: self.now_ms,
+            due_ms: expiring.due_ms,
+        };
+        let created = self
+            .repository
+            .create_json(mark.clone(), Kind::Mark, id, &tombstone)
+            .await?;
+        let keep_reason = self.reason_to_keep(snapshot, expiring).await?;
+        let elapsed = check_started.elapsed();
+        let deferred = keep_reason.map(str::to_owned).or_else(|| {
+            (elapsed > CHECK_TIME_LIMIT).then(|| {
+                format!(
+                    "checking whether the backup is still needed took {} s (limit: {} s): the storage is \
+                     slow or holds very many pins and drill results; the next run will retry",
+                    elapsed.as_secs(),
+                    CHECK_TIME_LIMIT.as_secs()
+                )
+            })
+        });
+        if let Some(why) = deferred {
+            self.deferred.push(DeferredDeletion {
+                backup: id.clone(),
+                why,
+            });
+            if created == CreateOutcome::New {
+                self.repository.delete(&mark).await?;
+            }
+            return Ok(());
+        }
+        if expiring.finished {
+            self.repository.delete(&self.incarnation.backup(id)).await?;
+            self.deleted.objects += 1;
+        }
+        self.delete_remains(id).await?;
+        self.deleted.backups.push(id.clone());
+        Ok(())
+    }
+
+    /// Returns the reason to keep a backup after all, if any. Evaluates the policy again with the current pins, drill
+    /// results and backups, which may include new incremental backups based on it.
+    async fn reason_to_keep(&self, snapshot: &RetentionSnapshot, expiring: &ExpiringBackup) -> Result<Option<&'static str>, Error> {
+        let current = backups(self.repository, self.incarnation).await?;
+        if !expiring.finished {
+            let finished = current.iter().any(|entry| entry.id == expiring.backup);
+            return Ok(finished.then_some("the backup has since finished"));
+        }
+        if current
+            .iter()
+            .any(|entry| entry.parent.as_deref() == Some(expiring.backup.as_str()))
+        {
+            return Ok(Some("an incremental backup depends on the backup"));
+        }
+        let (pins, proofs) = (
+            pins(self.repository, self.incarnation).await?,
+            drill_proofs(self.repository, self.incarnation).await?,
+        );
+        let verdict = decide(
+            self.policy,
+            &RetentionInput {
+                backups: &current,
+                successors: &snapshot.successors,
+                inventory: &snapshot.inventory,
+                pins: &pins,
+                proofs: &proofs,
+                running_backups: &snapshot.running_backups,
+                now_ms: self.now_ms,
+            },
+        );
+        let expired = verdict.expired.iter().any(|it| it.backup == expiring.backup);
+        // If a concurrent run has deleted the metadata, the remaining objects must still be deleted.
+        let gone = !current.iter().any(|entry| entry.id == expiring.backup);
+        Ok((!expired && !gone).then_some("the backup is now pinned or retained by the policy"))
+    }
+
+    /// Deletes the remains of a backup whose metadata is gone: its content, data keys and expired pins, and finally its
+    /// markers.
+    async fn delete_remains(&mut self, id: &str) -> Result<(), Error> {
+        let mut keys = Vec::new();
+        for listed in self.repository.list(&self.incarnation.backup_dir(id)).await? {
+            // If metadata has appeared meanwhile, its writer deletes it again.
+            if listed.key != self.incarnation.backup(id) {
+                self.deleted.stored_bytes += listed.bytes;
+                keys.push(listed.key);
+            }
+        }
+        for listed in self.repository.list(&self.incarnation.keys()).await? {
+            if is_key_of(&listed.key, id) {
+                keys.push(listed.key);
+            }
+        }
+        let pins = self.repository.list(&self.incarnation.pin(id, "")).await?;
+        keys.extend(pins.into_iter().map(|listed| listed.key));
+        self.delete_all(keys).await?;
+        self.repository.delete(&self.incarnation.tombstone(id)).await?;
+        self.repository.delete(&self.incarnation.deletion_marker(id)).await
+    }
+
+    pub(super) async fn delete_all(&mut self, keys: Vec<String>) -> Result<(), Error> {
+        let repository = self.repository;
+        let deletes = keys
+            .into_iter()
+            .map(|key| async move { repository.delete(&key).await });
+        let mut deletes = futures::stream::iter(deletes).buffer_unordered(CONCURRENCY);
+        while let Some(deleted) = deletes.next().await {
+            deleted?;
+            self.deleted.objects += 1;
+            (self.progress)(self.deleted.objects);
+        }
+        Ok(())
+    }
+}

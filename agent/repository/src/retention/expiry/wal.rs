@@ -1,0 +1,250 @@
+//! Marks WAL that is no longer needed, and deletes it when it is due.
+
+use super::snapshot::RetentionSnapshot;
+use super::sweep::Sweeper;
+use crate::format::envelope::Kind;
+use crate::error::Error;
+use crate::wal::inventory::{SegmentRange, ranges_from_numbers};
+use crate::format::layout::IncarnationKey;
+use crate::retention::pins;
+use crate::repository::Repository;
+use crate::retention::RetentionDecision;
+use crate::wal::wal_name::WalName;
+use agent_core::pg::TimelineId;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Marks WAL ranges for deletion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct WalMark {
+    marked_ms: i64,
+    due_ms: i64,
+    spans: Vec<SegmentRange>,
+}
+
+/// Records the WAL ranges that retention has deleted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct ExpiredWalRecord {
+    spans: Vec<SegmentRange>,
+}
+
+/// Returns the WAL ranges of an incarnation that retention has deleted.
+pub(crate) async fn expired(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<SegmentRange>, Error> {
+    let records: Vec<(String, ExpiredWalRecord)> = repository.read_all(&incarnation.expired()).await?;
+    Ok(merged(records.into_iter().flat_map(|(_, deleted)| deleted.spans)))
+}
+
+/// Updates the WAL markers to match the decision, and deletes the ranges that are due.
+pub(super) async fn mark_and_sweep(
+    sweeper: &mut Sweeper<'_>,
+    snapshot: &RetentionSnapshot,
+    decision: &RetentionDecision,
+) -> Result<(), Error> {
+    let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
+    let expired_ranges: Vec<SegmentRange> = decision.wal.iter().map(|range| range.span).collect();
+    let marks: Vec<(String, WalMark)> = repository.read_all(&incarnation.wal_marks()).await?;
+    let mut marked = Vec::new();
+    let mut due = Vec::new();
+    for (key, mark) in marks {
+        let still_expired = intersection(&mark.spans, &expired_ranges);
+        let mut key = key;
+        if still_expired != merged(mark.spans.iter().copied()) {
+            // Drop the ranges that are now retained or already deleted. If one expires again, its grace period
+            // restarts.
+            let stale = key;
+            key = write_mark(
+                sweeper,
+                &WalMark {
+                    spans: still_expired.clone(),
+                    ..mark
+                },
+            )
+            .await?;
+            repository.delete(&stale).await?;
+        }
+        marked.extend(still_expired.iter().copied());
+        if mark.due_ms <= sweeper.now_ms {
+            due.push((key, still_expired));
+        }
+    }
+    let unmarked: Vec<SegmentRange> = expired_ranges.iter().flat_map(|span| span.without(&marked)).collect();
+    if !unmarked.is_empty() {
+        let mark = WalMark {
+            marked_ms: sweeper.now_ms,
+            due_ms: sweeper.now_ms.saturating_add(sweeper.policy.grace.ms),
+            spans: unmarked.clone(),
+        };
+        let key = write_mark(sweeper, &mark).await?;
+        if mark.due_ms <= sweeper.now_ms {
+            due.push((key, unmarked));
+        }
+    }
+    let spans = merged(due.iter().flat_map(|(_, spans)| spans.iter().copied()));
+    sweep(sweeper, snapshot, &spans).await?;
+    for (key, _) in due {
+        repository.delete(&key).await?;
+    }
+    Ok(())
+}
+
+async fn write_mark(sweeper: &Sweeper<'_>, mark: &WalMark) -> Result<String, Error> {
+    let name = pins::random_marker_name(sweeper.repository)?;
+    let key = sweeper.incarnation.wal_mark(&name);
+    sweeper
+        .repository
+        .create_json(key.clone(), Kind::Mark, &name, mark)
+        .await?;
+    Ok(key)
+}
+
+async fn sweep(sweeper: &mut Sweeper<'_>, snapshot: &RetentionSnapshot, spans: &[SegmentRange]) -> Result<(), Error> {
+    let inventory = &snapshot.inventory;
+    // A marked backup can still be rescued, so it keeps its WAL until it is deleted.
+    let needed: Vec<SegmentRange> = snapshot
+        .backups
+        .iter()
+        .flat_map(|entry| entry.required_wal(inventory))
+        .collect();
+    let mut deleted: BTreeMap<TimelineId, BTreeSet<u64>> = BTreeMap::new();
+    for span in spans.iter().flat_map(|span| span.without(&needed)) {
+        if let Some(archived) = inventory.segments.get(&span.timeline) {
+            let numbers = archived.range(span.first..=span.last).copied();
+            deleted.entry(span.timeline).or_default().extend(numbers);
+        }
+    }
+    deleted.retain(|_, numbers| !numbers.is_empty());
+    if deleted.is_empty() {
+        return Ok(());
+    }
+    record_deletion(sweeper, &deleted).await?;
+    let mut keys = Vec::new();
+    for (timeline, numbers) in &deleted {
+        for number in numbers {
+            keys.push(sweeper.incarnation.segment_key(&inventory.segment_name(*timeline, *number)));
+            sweeper.deleted.segments += 1;
+            sweeper.deleted.stored_bytes += inventory.sizes.get(&(*timeline, *number)).unwrap_or(&0);
+        }
+    }
+    sweeper.delete_all(keys).await?;
+    sweep_related_files(sweeper, snapshot, &deleted).await
+}
+
+/// Records the segments to delete, merged with all earlier records, and then removes those records.
+async fn record_deletion(sweeper: &Sweeper<'_>, deleted: &BTreeMap<TimelineId, BTreeSet<u64>>) -> Result<(), Error> {
+    let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
+    let older: Vec<(String, ExpiredWalRecord)> = repository.read_all(&incarnation.expired()).await?;
+    let new_ranges = deleted
+        .iter()
+        .flat_map(|(timeline, numbers)| ranges_from_numbers(*timeline, numbers.iter().copied()));
+    let all = older
+        .iter()
+        .flat_map(|(_, deleted)| deleted.spans.iter().copied())
+        .chain(new_ranges);
+    let record = ExpiredWalRecord { spans: merged(all) };
+    let name = pins::random_marker_name(repository)?;
+    repository
+        .create_json(incarnation.expired_record(&name), Kind::Mark, &name, &record)
+        .await?;
+    for (key, _) in older {
+        repository.delete(&key).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the backup history files, partial segments and repair records in the deleted ranges.
+async fn sweep_related_files(
+    sweeper: &mut Sweeper<'_>,
+    snapshot: &RetentionSnapshot,
+    deleted: &BTreeMap<TimelineId, BTreeSet<u64>>,
+) -> Result<(), Error> {
+    let segment_bytes = snapshot.inventory.segment_bytes;
+    let mut keys = Vec::new();
+    let incarnation = sweeper.incarnation;
+    for dir in [incarnation.labels(), incarnation.partials(), incarnation.repair_records()] {
+        for listed in sweeper.repository.list(&dir).await? {
+            let wal_name = listed.key.split('/').rev().find_map(WalName::parse);
+            let Some(WalName::Label(segment, _) | WalName::Partial(segment) | WalName::Segment(segment)) =
+                wal_name
+            else {
+                continue;
+            };
+            let number = segment.number(segment_bytes);
+            let is_in_deleted_range = deleted
+                .get(&segment.timeline)
+                .and_then(|numbers| numbers.last())
+                // An old timeline ends in a partial segment, which immediately follows the deleted ones.
+                .is_some_and(|last| number <= last.saturating_add(1));
+            if is_in_deleted_range && !snapshot.still_has(segment.timeline, number, deleted) {
+                sweeper.deleted.stored_bytes += listed.bytes;
+                keys.push(listed.key);
+            }
+        }
+    }
+    sweeper.delete_all(keys).await
+}
+
+impl RetentionSnapshot {
+    fn still_has(
+        &self,
+        timeline: TimelineId,
+        number: u64,
+        deleted: &BTreeMap<TimelineId, BTreeSet<u64>>,
+    ) -> bool {
+        let was_deleted = deleted
+            .get(&timeline)
+            .is_some_and(|numbers| numbers.contains(&number));
+        (self.inventory.has(timeline, number) && !was_deleted)
+            || self.unlisted.may_have(&self.inventory, timeline, number)
+    }
+}
+
+/// Sorts the ranges, and merges those that overlap or are adjacent.
+fn merged(spans: impl IntoIterator<Item = SegmentRange>) -> Vec<SegmentRange> {
+    let mut all: Vec<SegmentRange> = spans.into_iter().collect();
+    all.sort_by_key(|span| (span.timeline, span.first, span.last));
+    let mut found: Vec<SegmentRange> = Vec::new();
+    for span in all {
+        match found.last_mut() {
+            Some(last) if last.timeline == span.timeline && span.first <= last.last.saturating_add(1) => {
+                last.last = last.last.max(span.last);
+            }
+            _ => found.push(span),
+        }
+    }
+    found
+}
+
+fn intersection(one: &[SegmentRange], other: &[SegmentRange]) -> Vec<SegmentRange> {
+    let outside: Vec<SegmentRange> = one.iter().flat_map(|span| span.without(other)).collect();
+    merged(one.iter().flat_map(|span| span.without(&outside)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merges_and_intersects_ranges() {
+        let span = |timeline, first, last| SegmentRange {
+            timeline: TimelineId(timeline),
+            first,
+            last,
+        };
+        let all = [
+            span(2, 5, 6),
+            span(1, 4, 9),
+            span(1, 10, 12),
+            span(1, 2, 5),
+            span(1, 20, 20),
+        ];
+        assert_eq!(merged(all), [span(1, 2, 12), span(1, 20, 20), span(2, 5, 6)]);
+        assert_eq!(
+            intersection(
+                &[span(1, 2, 12)],
+                &[span(1, 1, 3), span(1, 12, 15), span(2, 2, 12)]
+            ),
+            [span(1, 2, 3), span(1, 12, 12)]
+        );
+        assert_eq!(intersection(&[span(1, 2, 12)], &[]), []);
+    }
+}

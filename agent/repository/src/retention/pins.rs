@@ -1,0 +1,128 @@
+//! Pins and successful restore drills, both of which make retention keep a backup.
+
+use crate::format::cipher::random_name;
+use crate::format::envelope::Kind;
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use serde::{Deserialize, Serialize};
+
+/// Exempts a backup from the retention policy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pin {
+    pub backup: String,
+    /// When the pin expires, in Unix milliseconds. `None` keeps it until it is removed.
+    pub until_ms: Option<i64>,
+    /// Whether this is a legal hold, which never expires and must be removed explicitly.
+    pub hold: bool,
+    /// A human-readable reason.
+    #[serde(default)]
+    pub reason: String,
+    /// When the pin was created, in Unix milliseconds by its creator's wall clock.
+    pub at_ms: i64,
+}
+
+/// States that a drill restored a backup successfully.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DrillProof {
+    pub backup: String,
+    /// When the drill began, in Unix milliseconds.
+    pub at_ms: i64,
+    /// The node that ran the drill.
+    pub node: String,
+}
+
+/// The fields of a drill result that retention uses.
+#[derive(Deserialize)]
+pub(crate) struct DrillSummary {
+    succeeded: bool,
+    #[serde(default)]
+    pub(crate) backup: String,
+    #[serde(default)]
+    node: String,
+    #[serde(default)]
+    began_unix_ms: i64,
+}
+
+/// Lists the pins of an incarnation, including expired ones.
+///
+/// # Errors
+/// Fails if the listing fails or a pin is damaged.
+pub async fn pins(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<Pin>, Error> {
+    let found = repository.read_all(&incarnation.pins()).await?;
+    Ok(found.into_iter().map(|(_, pin)| pin).collect())
+}
+
+/// Lists the successful drills of an incarnation.
+///
+/// # Errors
+/// Fails if the listing fails or a drill result is damaged.
+pub async fn drill_proofs(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<DrillProof>, Error> {
+    let succeeded = drills(repository, incarnation)
+        .await?
+        .into_iter()
+        .filter(|(_, drill)| drill.succeeded);
+    Ok(succeeded
+        .map(|(_, drill)| DrillProof {
+            backup: drill.backup,
+            at_ms: drill.began_unix_ms,
+            node: drill.node,
+        })
+        .collect())
+}
+
+/// Returns each drill result with its object key.
+pub(crate) async fn drills(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<(String, DrillSummary)>, Error> {
+    repository.read_all(&incarnation.drills()).await
+}
+
+/// Pins a backup.
+///
+/// # Errors
+/// Fails if no such finished backup exists, its deletion has begun, or the pin cannot be written.
+pub async fn pin(repository: &Repository, incarnation: &IncarnationKey, pin: &Pin) -> Result<(), Error> {
+    let refused = |why: &str| Error::Refused {
+        name: format!("could not pin backup \"{}\"", pin.backup),
+        why: why.to_owned(),
+    };
+    let missing_backup = || refused("the backup is being deleted or does not exist; see \"pgctl backup list\"");
+    let backup_exists = async || match repository.header(&incarnation.backup(&pin.backup)).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.is_missing() => Ok(false),
+        Err(error) => Err(error),
+    };
+    if !backup_exists().await? {
+        return Err(missing_backup());
+    }
+    let key = incarnation.pin(&pin.backup, &random_marker_name(repository)?);
+    repository
+        .create_json(key.clone(), Kind::Pin, &pin.backup, pin)
+        .await?;
+    // Retention creates its marker before it checks for pins, so at least one of the two sees the other.
+    let is_being_deleted = repository.exists(&incarnation.deletion_marker(&pin.backup)).await?;
+    if is_being_deleted || !backup_exists().await? {
+        repository.delete(&key).await?;
+        return Err(missing_backup());
+    }
+    Ok(())
+}
+
+/// Removes the ordinary pins of a backup, or its legal holds if `hold` is set. Returns the number removed.
+pub async fn unpin(repository: &Repository, incarnation: &IncarnationKey, backup: &str, hold: bool) -> Result<usize, Error> {
+    let mut removed = 0;
+    let all: Vec<(String, Pin)> = repository.read_all(&incarnation.pin(backup, "")).await?;
+    for (key, pin) in all {
+        if pin.hold == hold {
+            repository.delete(&key).await?;
+            removed += 1;
+        }
+    }
+    Ok(removed)
+}
+
+pub(crate) fn random_marker_name(repository: &Repository) -> Result<String, Error> {
+    random_name().ok_or_else(|| Error::Refused {
+        name: format!("repository \"{}\"", repository.name()),
+        why: "could not generate random bytes".to_owned(),
+    })
+}

@@ -1,0 +1,181 @@
+//! Records which incarnation replaced another in a major upgrade, so that one retention policy covers both.
+
+use crate::backup::backup_metadata::{BackupMetadata, chain, readable_backups};
+use crate::format::envelope::Kind;
+use crate::error::Error;
+use crate::wal::inventory::Inventory;
+use crate::format::layout::IncarnationKey;
+use crate::wal::listing::inventory_for;
+use crate::owner::owner;
+use crate::repository::Repository;
+use serde::{Deserialize, Serialize};
+
+/// How long the old servers may still archive after the upgrade has finished.
+const LAST_WRITES_MS: i64 = 600_000;
+
+#[derive(Serialize, Deserialize)]
+struct Successor {
+    cluster: String,
+    incarnation: String,
+    at_ms: i64,
+}
+
+/// Records that `new` has permanently replaced `old`. Repeating it changes nothing.
+///
+/// # Errors
+/// The store does not accept the record.
+pub async fn supersede(repository: &Repository, old: &IncarnationKey, new: &IncarnationKey, at_ms: i64) -> Result<(), Error> {
+    let successor = Successor {
+        cluster: new.cluster().to_owned(),
+        incarnation: new.incarnation().to_owned(),
+        at_ms,
+    };
+    repository
+        .create_json(old.successor(), Kind::Mark, "successor", &successor)
+        .await
+        .map(drop)
+}
+
+/// The record of `incarnation`, unless a third cluster has taken `incarnation` over since, as after a restore of the old version.
+async fn successor(repository: &Repository, incarnation: &IncarnationKey) -> Result<Option<Successor>, Error> {
+    let record = match repository.read_json::<Successor>(&incarnation.successor()).await {
+        Err(error) if error.is_missing() => return Ok(None),
+        record => record?,
+    };
+    let Some((_, later)) = owner(repository, incarnation)
+        .await?
+        .filter(|(_, it)| it.at_ms > record.at_ms)
+    else {
+        return Ok(Some(record));
+    };
+    let next = owner(repository, &IncarnationKey::from_parts(&record.cluster, &record.incarnation)).await?;
+    Ok(next
+        .is_some_and(|(_, it)| it.cluster_id == later.cluster_id)
+        .then_some(record))
+}
+
+/// Returns the incarnations that replaced `incarnation`, oldest first.
+pub(crate) async fn successors(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<IncarnationKey>, Error> {
+    let mut found: Vec<IncarnationKey> = Vec::new();
+    loop {
+        let last = found.last().unwrap_or(incarnation);
+        let key = last.successor();
+        let Some(next) = successor(repository, last).await? else {
+            return Ok(found);
+        };
+        let next = IncarnationKey::from_parts(&next.cluster, &next.incarnation);
+        if next == *incarnation || found.contains(&next) {
+            return Err(repository.damaged(&key, "incarnation is its own successor"));
+        }
+        found.push(next);
+    }
+}
+
+/// Returns the incarnations that `incarnation` has replaced. An upgrade keeps the cluster's name, or appends `-VERSION` to it.
+///
+/// # Errors
+/// Fails if the store is unavailable or a record is damaged.
+pub async fn predecessors(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<IncarnationKey>, Error> {
+    let without_version = |name: &&str| -> Option<usize> {
+        let (rest, version) = name.rsplit_once('-')?;
+        (!rest.is_empty() && version.parse::<u32>().is_ok()).then_some(rest.len())
+    };
+    let names = std::iter::successors(Some(incarnation.cluster()), |name| Some(&name[..without_version(name)?]));
+    let mut found = Vec::new();
+    for name in names.collect::<Vec<_>>() {
+        for other in repository.incarnations(name).await? {
+            if other != *incarnation && successors(repository, &other).await?.contains(incarnation) {
+                found.push(other);
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the complete, intact backups of the successors of `incarnation`. Returns none if `incarnation` was restored and is in use
+/// again.
+pub(crate) async fn successor_backups(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    wal: &Inventory,
+) -> Result<Vec<BackupMetadata>, Error> {
+    let mut found = Vec::new();
+    let Some(record) = successor(repository, incarnation).await? else {
+        return Ok(found);
+    };
+    let ended_ms = record.at_ms.saturating_add(LAST_WRITES_MS);
+    if wal.written_ms.values().any(|written| *written > ended_ms) {
+        return Ok(found);
+    }
+    for successor in successors(repository, incarnation).await? {
+        let (entries, _) = readable_backups(repository, &successor).await?;
+        for entry in entries
+            .iter()
+            .filter(|entry| !entry.damaged_pages && chain(&entries, &entry.id).is_some())
+        {
+            if entry
+                .missing_wal(&inventory_for(repository, &successor, entry).await?)
+                .is_empty()
+            {
+                found.push(entry.clone());
+            }
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use object_store::memory::InMemory;
+    use std::sync::Arc;
+
+    #[tokio::test]
+    async fn predecessors_are_found_across_renames_and_only_by_their_records() {
+        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let lines = [
+            ("db", "1"),
+            ("db-17", "2"),
+            ("db-17-18", "3"),
+            ("db", "4"),
+            ("db-18", "5"),
+        ]
+        .map(|(name, incarnation)| IncarnationKey::from_parts(name, incarnation));
+        for (old, new) in [(0, 1), (1, 2), (3, 4)] {
+            supersede(&repository, &lines[old], &lines[new], 0)
+                .await
+                .expect("is stored");
+        }
+        let found = predecessors(&repository, &lines[2]).await.expect("lists");
+        assert_eq!(found, [lines[1].clone(), lines[0].clone()]);
+    }
+
+    #[tokio::test]
+    async fn a_predecessor_that_another_cluster_took_over_no_longer_belongs_to_the_successor() {
+        use crate::owner::{Owner, foreign_owner, take_over};
+        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let (old, new) = (IncarnationKey::from_parts("db", "1"), IncarnationKey::from_parts("db", "2"));
+        let assign = async |incarnation: &IncarnationKey, id: &str, at_ms| {
+            let cluster_id = id.to_owned();
+            take_over(&repository, incarnation, &Owner { cluster_id, at_ms })
+                .await
+                .expect("is stored");
+        };
+        let view_of = async |id: &str| {
+            let foreign = foreign_owner(&repository, &old, &[id.to_owned()]).await;
+            (
+                foreign.expect("reads"),
+                predecessors(&repository, &new).await.expect("lists").len(),
+            )
+        };
+        assign(&old, "v15", 1).await;
+        assign(&new, "v18", 2).await;
+        supersede(&repository, &old, &new, 3).await.expect("is stored");
+        assert_eq!(view_of("v18").await, (None, 1));
+        assert_eq!(view_of("staging").await, (Some("v15".to_owned()), 1));
+        assign(&old, "restored", 4).await;
+        assert_eq!(view_of("v18").await, (Some("restored".to_owned()), 0));
+        assign(&new, "restored", 5).await;
+        assert_eq!(view_of("restored").await, (None, 1));
+    }
+}

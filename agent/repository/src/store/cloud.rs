@@ -1,0 +1,125 @@
+//! Builds clients for the HTTP-based object stores: S3, Google Cloud Storage and Azure.
+
+use crate::config::StoreLocation;
+use object_store::ObjectStore;
+use std::sync::Arc;
+use std::time::Duration;
+
+#[cfg(feature = "cloud")]
+use object_store::prefix::PrefixStore;
+#[cfg(feature = "cloud")]
+use object_store::{ClientOptions, RetryConfig};
+
+/// Builds a client for a cloud store, with `timeout` as the request timeout. Sends no request.
+pub(crate) fn connect(location: StoreLocation<'_>, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+    match location {
+        StoreLocation::Directory(path) => Err(format!("{} is a directory", path.display())),
+        #[cfg(feature = "s3")]
+        StoreLocation::S3(s3) => s3_client(s3, timeout),
+        #[cfg(feature = "gcs")]
+        StoreLocation::Gcs(gcs) => gcs_client(gcs, timeout),
+        #[cfg(feature = "azure")]
+        StoreLocation::Azure(azure) => azure_client(azure, timeout),
+        #[allow(unreachable_patterns, reason = "each of them can be left out of a build")]
+        _ => Err(
+            "this build does not support the storage type; rebuild with the \"s3\", \"gcs\" or \"azure\" \
+             feature of the \"repository\" crate"
+                .to_owned(),
+        ),
+    }
+}
+
+#[cfg(feature = "s3")]
+fn s3_client(s3: &crate::store::bucket::S3, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+    let mut builder = object_store::aws::AmazonS3Builder::from_env()
+        .with_bucket_name(&s3.bucket)
+        // With Object Lock, S3 rejects uploads without a checksum. The request signature needs SHA-256 anyway.
+        .with_checksum_algorithm(object_store::aws::Checksum::SHA256)
+        .with_client_options(client_options(s3.endpoint.as_deref(), timeout))
+        .with_retry(retry_config());
+    if let Some(region) = &s3.region {
+        builder = builder.with_region(region);
+    }
+    if let Some(endpoint) = &s3.endpoint {
+        builder = builder.with_endpoint(endpoint);
+    }
+    if let (Some(id), Some(secret)) = (&s3.access_key_id, &s3.secret_access_key) {
+        builder = builder
+            .with_access_key_id(id)
+            .with_secret_access_key(secret.expose());
+    }
+    let store = builder.build().map_err(|error| error.to_string())?;
+    Ok(with_prefix(store, &s3.prefix))
+}
+
+#[cfg(feature = "gcs")]
+fn gcs_client(gcs: &crate::store::bucket::Gcs, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+    let mut builder = object_store::gcp::GoogleCloudStorageBuilder::from_env()
+        .with_bucket_name(&gcs.bucket)
+        .with_client_options(client_options(gcs.endpoint.as_deref(), timeout))
+        .with_retry(retry_config());
+    if let Some(endpoint) = &gcs.endpoint {
+        builder = builder.with_base_url(endpoint);
+    }
+    if let Some(file) = &gcs.service_account_file {
+        builder = builder.with_service_account_path(file.display().to_string());
+    }
+    if gcs.anonymous {
+        // Without a token, the client would still search for credentials, and wait for them on a machine outside Google
+        // Cloud.
+        builder = builder.with_bearer_token("").with_skip_signature(true);
+    }
+    let store = builder.build().map_err(|error| error.to_string())?;
+    Ok(with_prefix(store, &gcs.prefix))
+}
+
+#[cfg(feature = "azure")]
+fn azure_client(azure: &crate::store::bucket::Azure, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+    let mut builder = object_store::azure::MicrosoftAzureBuilder::from_env()
+        .with_container_name(&azure.container)
+        .with_account(&azure.account)
+        .with_client_options(client_options(azure.endpoint.as_deref(), timeout))
+        .with_retry(retry_config());
+    if let Some(endpoint) = &azure.endpoint {
+        builder = builder.with_endpoint(endpoint.clone());
+    }
+    if let Some(file) = &azure.access_key_file {
+        let key = limits::read_to_string(file).map_err(|error| {
+            format!(
+                "could not read azure.access_key_file \"{}\": {error}",
+                file.display()
+            )
+        })?;
+        builder = builder.with_access_key(key.trim());
+    }
+    let store = builder.build().map_err(|error| error.to_string())?;
+    Ok(with_prefix(store, &azure.prefix))
+}
+
+#[cfg(feature = "cloud")]
+fn with_prefix<S: ObjectStore>(store: S, prefix: &str) -> Arc<dyn ObjectStore> {
+    if prefix.is_empty() {
+        Arc::new(store)
+    } else {
+        Arc::new(PrefixStore::new(store, prefix))
+    }
+}
+
+#[cfg(feature = "cloud")]
+fn client_options(endpoint: Option<&str>, timeout: Duration) -> ClientOptions {
+    // The HTTP client does not choose a TLS provider. The call fails only if one is already installed, which is fine.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    ClientOptions::new()
+        .with_connect_timeout(Duration::from_secs(3))
+        .with_timeout(timeout)
+        .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")))
+}
+
+#[cfg(feature = "cloud")]
+fn retry_config() -> RetryConfig {
+    RetryConfig {
+        max_retries: 4,
+        retry_timeout: Duration::from_secs(40),
+        ..RetryConfig::default()
+    }
+}

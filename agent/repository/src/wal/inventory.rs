@@ -1,0 +1,597 @@
+//! The inventory of archived WAL: which segments exist, which are missing, and which belong to a timeline history.
+
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::format::envelope::HEADER_MAX;
+use crate::error::Error;
+use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records};
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::wal::wal_name::{Segment, WalName};
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// PostgreSQL's default segment size, used if no archived segment shows another.
+const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
+
+/// The archived WAL of one incarnation in one repository.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inventory {
+    /// The WAL segment size.
+    pub segment_bytes: u64,
+    /// The numbers of the archived segments of each timeline.
+    pub segments: BTreeMap<TimelineId, BTreeSet<u64>>,
+    /// The archived timeline histories.
+    pub histories: BTreeMap<TimelineId, TimelineHistory>,
+    /// When each segment was archived, in Unix milliseconds by the store's clock.
+    pub written_ms: BTreeMap<(TimelineId, u64), i64>,
+    /// The stored size of each segment.
+    pub sizes: BTreeMap<(TimelineId, u64), u64>,
+    /// The total stored size of the segments.
+    pub stored_bytes: u64,
+    /// The ranges that retention has deleted. They do not count as gaps.
+    pub expired: Vec<SegmentRange>,
+    /// The segments that nodes discarded without archiving. They are permanently missing.
+    pub discarded: Vec<DiscardedWal>,
+    /// The keys of damaged records of discarded WAL.
+    pub damaged_discard_records: Vec<String>,
+}
+
+/// A gap in the WAL archive: consecutive segments that should exist but do not.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct WalGap {
+    pub timeline: TimelineId,
+    /// The name of the first missing segment. `last` is inclusive.
+    pub first: String,
+    pub last: String,
+    pub segments: u64,
+    /// When the preceding segment was archived, in Unix milliseconds.
+    pub after_ms: Option<i64>,
+    /// When the following segment was archived.
+    pub before_ms: Option<i64>,
+    /// The reason, if a node discarded any of the segments.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub given_up: Option<String>,
+}
+
+/// An inclusive range of segment numbers on one timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SegmentRange {
+    pub timeline: TimelineId,
+    pub first: u64,
+    pub last: u64,
+}
+
+impl SegmentRange {
+    /// Returns the parts of this range that `others` do not cover.
+    #[must_use]
+    pub fn without(self, others: &[SegmentRange]) -> Vec<SegmentRange> {
+        let mut remaining = vec![self];
+        for other in others.iter().filter(|other| other.timeline == self.timeline) {
+            let mut pieces = Vec::new();
+            for piece in remaining {
+                if other.last < piece.first || other.first > piece.last {
+                    pieces.push(piece);
+                    continue;
+                }
+                if other.first > piece.first {
+                    let last = other.first - 1;
+                    pieces.push(SegmentRange { last, ..piece });
+                }
+                if other.last < piece.last {
+                    let first = other.last + 1;
+                    pieces.push(SegmentRange { first, ..piece });
+                }
+            }
+            remaining = pieces;
+        }
+        remaining
+    }
+
+    #[must_use]
+    pub fn contains(&self, timeline: TimelineId, number: u64) -> bool {
+        self.timeline == timeline && (self.first..=self.last).contains(&number)
+    }
+}
+
+/// Groups the ascending segment `numbers` of one timeline into ranges.
+pub(crate) fn ranges_from_numbers(timeline: TimelineId, numbers: impl IntoIterator<Item = u64>) -> Vec<SegmentRange> {
+    let mut spans: Vec<SegmentRange> = Vec::new();
+    for number in numbers {
+        match spans.last_mut() {
+            Some(span) if span.last.checked_add(1) == Some(number) => span.last = number,
+            _ => spans.push(SegmentRange {
+                timeline,
+                first: number,
+                last: number,
+            }),
+        }
+    }
+    spans
+}
+
+/// Lists all archived WAL of an incarnation.
+///
+/// # Errors
+/// Fails if the listing fails or a history file cannot be read.
+pub async fn inventory(repository: &Repository, incarnation: &IncarnationKey) -> Result<Inventory, Error> {
+    let mut names = Vec::new();
+    let mut samples = Vec::new();
+    for listed in repository.list(&incarnation.wal()).await? {
+        let name = listed.key.rsplit('/').next().unwrap_or_default();
+        if let Some(segment) = Segment::parse(name) {
+            names.push((segment, listed.modified_ms, listed.bytes));
+            if listed.bytes > HEADER_MAX as u64 / 16 {
+                samples.push(listed.key);
+            }
+        }
+    }
+    let segment_bytes = detect_segment_bytes(repository, &samples).await?;
+    let mut found = without_segments(repository, incarnation, segment_bytes).await?;
+    for (segment, modified_ms, bytes) in names {
+        found.insert(segment, modified_ms, bytes);
+    }
+    Ok(found)
+}
+
+/// Returns an inventory with the histories and the records of expired and discarded WAL, but no segments.
+pub(crate) async fn without_segments(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    segment_bytes: u64,
+) -> Result<Inventory, Error> {
+    if !segment_bytes.is_power_of_two() || !(1 << 20..=1 << 30).contains(&segment_bytes) {
+        let why = format!("invalid WAL segment size: {segment_bytes} bytes");
+        return Err(repository.damaged(&incarnation.wal(), why));
+    }
+    let mut found = Inventory {
+        segment_bytes,
+        ..Inventory::default()
+    };
+    found.expired = crate::retention::expiry::expired_wal(repository, incarnation).await?;
+    (found.discarded, found.damaged_discard_records) = discarded_wal_records(repository, incarnation).await?;
+    for listed in repository.list(&incarnation.histories()).await? {
+        let name = listed.key.rsplit('/').next().unwrap_or_default();
+        if let Some(WalName::History(timeline)) = WalName::parse(name) {
+            let fetched = repository.get_wal(incarnation, WalName::History(timeline)).await?;
+            let text = String::from_utf8_lossy(&fetched.content);
+            let history = TimelineHistory::parse(timeline, &text)
+                .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
+            found.histories.insert(timeline, history);
+        }
+    }
+    Ok(found)
+}
+
+/// Reads the segment size from the header of one of the sample objects.
+async fn detect_segment_bytes(repository: &Repository, samples: &[String]) -> Result<u64, Error> {
+    // Start with the newest, because retention may be deleting the oldest.
+    for key in samples.iter().rev() {
+        match repository.header(key).await {
+            Ok(header) => return Ok(header.bytes),
+            Err(error) if error.is_missing() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(DEFAULT_SEGMENT_BYTES)
+}
+
+impl Inventory {
+    /// Returns the number of the segment that contains `lsn`.
+    #[must_use]
+    pub fn segment_number(&self, lsn: Lsn) -> u64 {
+        lsn.0 / self.segment_bytes.max(1)
+    }
+
+    #[must_use]
+    pub fn segment_name(&self, timeline: TimelineId, number: u64) -> String {
+        Segment::numbered(timeline, number, self.segment_bytes.max(1)).to_string()
+    }
+
+    /// Returns whether the segment is archived.
+    #[must_use]
+    pub fn has(&self, timeline: TimelineId, number: u64) -> bool {
+        self.segments
+            .get(&timeline)
+            .is_some_and(|archived| archived.contains(&number))
+    }
+
+    /// Returns every timeline that has segments or a history file, or is an ancestor in one.
+    #[must_use]
+    pub fn timelines(&self) -> BTreeSet<TimelineId> {
+        let ancestors = self.histories.values().flat_map(|history| &history.switches);
+        self.segments
+            .keys()
+            .chain(self.histories.keys())
+            .copied()
+            .chain(ancestors.map(|switch| switch.timeline))
+            .collect()
+    }
+
+    /// Returns the timeline of the most recently archived segment.
+    #[must_use]
+    pub fn current_timeline(&self) -> Option<TimelineId> {
+        let newest = self.written_ms.iter().max_by_key(|(of, ms)| (**ms, **of));
+        newest
+            .map(|((timeline, _), _)| *timeline)
+            .or(self.newest_timeline())
+    }
+
+    pub(crate) fn insert(&mut self, segment: Segment, modified_ms: i64, bytes: u64) {
+        let key = (segment.timeline, segment.number(self.segment_bytes));
+        self.segments.entry(key.0).or_default().insert(key.1);
+        self.written_ms.insert(key, modified_ms);
+        if self.sizes.insert(key, bytes).is_none() {
+            self.stored_bytes += bytes;
+        }
+    }
+
+    pub(crate) fn remove_segment(&mut self, timeline: TimelineId, number: u64) {
+        if let Some(archived) = self.segments.get_mut(&timeline) {
+            archived.remove(&number);
+            if archived.is_empty() {
+                self.segments.remove(&timeline);
+            }
+        }
+        self.written_ms.remove(&(timeline, number));
+        let bytes = self.sizes.remove(&(timeline, number)).unwrap_or(0);
+        self.stored_bytes = self.stored_bytes.saturating_sub(bytes);
+    }
+
+    /// Returns the highest timeline that has a history file or segments.
+    #[must_use]
+    pub fn newest_timeline(&self) -> Option<TimelineId> {
+        let with_segments = self.segments.keys().next_back().copied();
+        let with_history = self.histories.keys().next_back().copied();
+        with_segments.max(with_history)
+    }
+
+    /// Returns the gaps between the oldest and the newest known WAL, on every timeline.
+    #[must_use]
+    pub fn wal_gaps(&self) -> Vec<WalGap> {
+        let gaps = self.unexpected_missing_ranges().into_iter();
+        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
+            .collect()
+    }
+
+    /// [`Inventory::wal_gaps`] without the WAL that was written before archiving was enabled.
+    #[must_use]
+    pub fn reportable_gaps(&self, backups: &[BackupMetadata]) -> Vec<WalGap> {
+        let gaps = self.reportable_missing_ranges(backups.iter());
+        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
+            .collect()
+    }
+
+    /// Timeline histories also describe WAL that is older than every segment and backup. No restore can need it.
+    pub(crate) fn reportable_missing_ranges<'a>(
+        &self,
+        backups: impl Iterator<Item = &'a BackupMetadata>,
+    ) -> impl Iterator<Item = SegmentRange> {
+        let segments = self
+            .segments
+            .values()
+            .filter_map(|numbers| numbers.first().copied());
+        let oldest = segments
+            .chain(backups.map(|backup| self.segment_number(backup.start)))
+            .min();
+        self.unexpected_missing_ranges().into_iter().filter(move |gap| {
+            oldest.is_some_and(|oldest| gap.last >= oldest)
+                || self.describe_gap(gap.timeline, gap.first, gap.last).given_up.is_some()
+        })
+    }
+
+    /// Like [`Inventory::wal_gaps`], as ranges of segment numbers.
+    pub(crate) fn unexpected_missing_ranges(&self) -> Vec<SegmentRange> {
+        let mut unexpected = Vec::new();
+        for timeline in self.timelines() {
+            let archived = self.segments.get(&timeline);
+            // If a later timeline forked from this one, all segments before the fork must exist.
+            let before_forks = self
+                .histories
+                .values()
+                .filter_map(parent_fork)
+                .filter(|(parent_timeline, _)| *parent_timeline == timeline)
+                .filter_map(|(_, end)| self.segment_number(end).checked_sub(1));
+            let last = before_forks.chain(archived.and_then(|archived| archived.last().copied())).max();
+            let fork = self.histories.get(&timeline).and_then(parent_fork);
+            let first = match fork {
+                Some((_, at)) => Some(self.segment_number(at)),
+                None => archived.and_then(|archived| archived.first().copied()),
+            };
+            if let (Some(first), Some(last)) = (first, last) {
+                let gaps = self.missing_ranges(SegmentRange {
+                    timeline,
+                    first,
+                    last,
+                });
+                unexpected.extend(gaps.into_iter().flat_map(|gap| gap.without(&self.expired)));
+            }
+        }
+        unexpected
+    }
+
+    /// Returns the gaps within `span`, including segments that retention has deleted.
+    #[must_use]
+    pub fn gaps_in(&self, span: SegmentRange) -> Vec<WalGap> {
+        let gaps = self.missing_ranges(span).into_iter();
+        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
+            .collect()
+    }
+
+    pub(crate) fn missing_ranges(&self, span: SegmentRange) -> Vec<SegmentRange> {
+        let mut gaps = Vec::new();
+        let empty = BTreeSet::new();
+        let archived = self.segments.get(&span.timeline).unwrap_or(&empty);
+        let mut expected = span.first;
+        let inside = archived.range(span.first..=span.last.max(span.first));
+        for next in inside.copied().chain([span.last.saturating_add(1)]) {
+            if next > expected {
+                gaps.push(SegmentRange {
+                    timeline: span.timeline,
+                    first: expected,
+                    last: next - 1,
+                });
+            }
+            expected = next.saturating_add(1);
+        }
+        gaps
+    }
+
+    fn describe_gap(&self, timeline: TimelineId, first: u64, last: u64) -> WalGap {
+        let written = |number: Option<u64>| self.written_ms.get(&(timeline, number?)).copied();
+        WalGap {
+            timeline,
+            first: self.segment_name(timeline, first),
+            last: self.segment_name(timeline, last),
+            segments: last - first + 1,
+            given_up: self
+                .discard_reason(timeline, first, last)
+                .or_else(|| self.possible_discard_reason()),
+            after_ms: written(first.checked_sub(1)),
+            before_ms: written(last.checked_add(1)),
+        }
+    }
+
+    fn discard_reason(&self, timeline: TimelineId, first: u64, last: u64) -> Option<String> {
+        let span = SegmentRange {
+            timeline,
+            first,
+            last,
+        };
+        let bytes = self.segment_bytes.max(1);
+        let is_in_range = |name: &String| {
+            let segment = Segment::parse(name);
+            segment.is_some_and(|segment| span.contains(segment.timeline, segment.number(bytes)))
+        };
+        let record = self.discarded.iter().find(|record| record.segments.iter().any(is_in_range))?;
+        Some(format!("discarded by {}: {}", record.node, record.why))
+    }
+
+    fn possible_discard_reason(&self) -> Option<String> {
+        let record_key = self.damaged_discard_records.first()?;
+        Some(format!(
+            "possibly discarded: the record of discarded WAL \"{record_key}\" is damaged"
+        ))
+    }
+
+    /// Returns whether a node discarded the segment without archiving it.
+    pub(crate) fn was_discarded(&self, timeline: TimelineId, number: u64) -> bool {
+        self.discard_reason(timeline, number, number).is_some()
+    }
+
+    /// Returns the segment ranges that recovery replays from `start` on timeline `from` to the end of timeline `to`,
+    /// oldest first. The last range ends at `u64::MAX`. Returns `None` if `to` does not descend from that position.
+    #[must_use]
+    pub fn recovery_ranges(&self, from: TimelineId, start: Lsn, to: TimelineId) -> Option<Vec<SegmentRange>> {
+        let mut first = self.segment_number(start);
+        if from == to {
+            let last = u64::MAX;
+            return Some(vec![SegmentRange {
+                timeline: to,
+                first,
+                last,
+            }]);
+        }
+        let history = self.histories.get(&to)?;
+        let begin = history
+            .switches
+            .iter()
+            .position(|switch| switch.timeline == from)?;
+        if history.switches[begin].end < start {
+            return None;
+        }
+        let mut spans = Vec::new();
+        for switch in &history.switches[begin..] {
+            let fork_segment = self.segment_number(switch.end);
+            // The segment that contains a fork is read from the next timeline, which begins with a copy of it.
+            if fork_segment > first {
+                spans.push(SegmentRange {
+                    timeline: switch.timeline,
+                    first,
+                    last: fork_segment - 1,
+                });
+                first = fork_segment;
+            }
+        }
+        spans.push(SegmentRange {
+            timeline: to,
+            first,
+            last: u64::MAX,
+        });
+        Some(spans)
+    }
+
+    /// Finds a substitute for an unarchived segment of `timeline` that contains a fork. A child timeline begins with a
+    /// copy of that segment, which is valid up to the fork. Returns the child timeline and the fork LSN.
+    #[must_use]
+    pub fn fork_segment_copy(&self, timeline: TimelineId, number: u64) -> Option<(TimelineId, Lsn)> {
+        let later = self.histories.values().filter(|later| later.timeline != timeline);
+        let forks = later.filter_map(|later| Some((later.timeline, later.end_of(timeline)?)));
+        let forks = forks.filter(|(later, end)| self.segment_number(*end) == number && self.has(*later, number));
+        forks.filter(|_| !self.has(timeline, number))
+            .max_by_key(|(_, end)| *end)
+    }
+
+    /// Returns the last segment of `spans` before the first gap, or `None` if the first segment is missing.
+    #[must_use]
+    pub fn last_reachable_segment(&self, spans: &[SegmentRange]) -> Option<(TimelineId, u64)> {
+        let mut reached = None;
+        for span in spans {
+            let mut number = span.first;
+            while number <= span.last && self.has(span.timeline, number) {
+                reached = Some((span.timeline, number));
+                number += 1;
+            }
+            if number <= span.last {
+                break;
+            }
+        }
+        reached
+    }
+}
+
+/// Returns the parent of the history's timeline, and the LSN of the fork.
+fn parent_fork(history: &TimelineHistory) -> Option<(TimelineId, Lsn)> {
+    history
+        .switches
+        .last()
+        .map(|switch| (switch.timeline, switch.end))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use agent_core::pg::TimelineSwitch;
+
+    pub(crate) const MIB: u64 = 1 << 20;
+
+    pub(crate) fn inventory_with(
+        segments: &[(u32, std::ops::RangeInclusive<u64>)],
+        histories: &[(u32, &[(u32, u64)])],
+    ) -> Inventory {
+        let mut inventory = Inventory {
+            segment_bytes: MIB,
+            ..Inventory::default()
+        };
+        for (timeline, range) in segments {
+            let archived = inventory.segments.entry(TimelineId(*timeline)).or_default();
+            archived.extend(range.clone());
+        }
+        for (timeline, switches) in histories {
+            let switches = switches.iter().map(|(timeline, end)| TimelineSwitch {
+                timeline: TimelineId(*timeline),
+                end: Lsn(*end),
+            });
+            let history = TimelineHistory::new(TimelineId(*timeline), switches.collect());
+            inventory.histories.insert(history.timeline, history);
+        }
+        inventory
+    }
+
+    fn gap_sizes(holes: &[WalGap]) -> Vec<(u32, u64)> {
+        holes
+            .iter()
+            .map(|describe_gap| (describe_gap.timeline.0, describe_gap.segments))
+            .collect()
+    }
+
+    #[test]
+    fn unarchived_segments_before_failover_are_a_gap() {
+        // The old primary archived up to segment 6, and the new timeline begins in the middle of segment 10.
+        let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
+        let inventory = inventory_with(&[(1, 3..=6), (2, 10..=12)], &[(2, history)]);
+        let gaps = inventory.wal_gaps();
+        assert_eq!(gap_sizes(&gaps), [(1, 3)]);
+        assert_eq!(gaps[0].first, inventory.segment_name(TimelineId(1), 7));
+        assert_eq!(gaps[0].last, inventory.segment_name(TimelineId(1), 9));
+    }
+
+    #[test]
+    fn fork_segment_is_not_a_gap_on_old_timeline() {
+        for end in [10 * MIB, 10 * MIB + 1, 11 * MIB - 1] {
+            let history: &[(u32, u64)] = &[(1, end)];
+            let inventory = inventory_with(&[(1, 3..=9), (2, 10..=12)], &[(2, history)]);
+            assert_eq!(gap_sizes(&inventory.wal_gaps()), [], "left at {end}");
+        }
+    }
+
+    #[test]
+    fn finds_gaps_at_start_and_middle_of_timeline() {
+        let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
+        let inventory = inventory_with(&[(1, 3..=4), (1, 6..=9), (2, 12..=12)], &[(2, history)]);
+        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(1, 1), (2, 2)]);
+        let empty = inventory_with(&[], &[(2, history)]);
+        assert_eq!(gap_sizes(&empty.wal_gaps()), [], "no segment is known to have existed");
+        let all_gone = inventory_with(&[(2, 10..=10)], &[(2, history)]);
+        assert_eq!(gap_sizes(&all_gone.wal_gaps()), [], "the parent was never archived");
+    }
+
+    #[test]
+    fn wal_from_before_archiving_is_reported_only_if_a_backup_needs_it() {
+        let inventory = inventory_with(&[(5, 7..=8), (5, 10..=10)], &[(5, &[(1, MIB)])]);
+        assert_eq!(gap_sizes(&inventory.reportable_gaps(&[])), [(5, 1)]);
+        let mut backup = crate::backup::backup_metadata::tests::entry("old", 5, 0, 0, 0);
+        backup.start = Lsn(6 * MIB);
+        assert_eq!(gap_sizes(&inventory.reportable_gaps(&[backup])), [(5, 6), (5, 1)]);
+    }
+
+    #[test]
+    fn expired_wal_is_not_a_gap() {
+        let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
+        let mut inventory = inventory_with(&[(1, 3..=4), (2, 16..=17), (2, 20..=22)], &[(2, history)]);
+        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(1, 5), (2, 6), (2, 2)]);
+        let span = |timeline, first, last| SegmentRange {
+            timeline: TimelineId(timeline),
+            first,
+            last,
+        };
+        inventory.expired = vec![span(1, 1, 9), span(2, 10, 12), span(2, 14, 15), span(3, 1, 99)];
+        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(2, 1), (2, 2)]);
+        let own = span(2, 10, 22);
+        assert_eq!(
+            inventory.gaps_in(own).len(),
+            2,
+            "a restore still lacks these segments"
+        );
+    }
+
+    #[test]
+    fn recovery_ranges_follow_timeline_history() {
+        let third: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 10 * MIB + 9)];
+        let second: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
+        let inventory = inventory_with(&[(1, 3..=9), (3, 10..=14)], &[(2, second), (3, third)]);
+        let spans = inventory
+            .recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
+            .expect("a recovery path");
+        let span = |timeline, first, last| SegmentRange {
+            timeline: TimelineId(timeline),
+            first,
+            last,
+        };
+        assert_eq!(
+            spans,
+            [span(1, 4, 9), span(3, 10, u64::MAX)],
+            "timeline 2 has no segment of its own"
+        );
+        assert_eq!(inventory.last_reachable_segment(&spans), Some((TimelineId(3), 14)));
+        assert_eq!(
+            inventory.recovery_ranges(TimelineId(1), Lsn(11 * MIB), TimelineId(3)),
+            None,
+            "the fork precedes that LSN"
+        );
+        assert_eq!(inventory.recovery_ranges(TimelineId(4), Lsn(0), TimelineId(3)), None);
+        // A restore that targeted timeline 2, but ended before that timeline begins.
+        let back: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 6 * MIB + 5)];
+        let restored = inventory_with(&[], &[(2, second), (3, back)]);
+        assert_eq!(
+            restored.recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3)),
+            Some(vec![span(1, 4, 5), span(3, 6, u64::MAX)])
+        );
+        assert_eq!(restored.recovery_ranges(TimelineId(1), Lsn(7 * MIB), TimelineId(3)), None);
+        let with_gap = inventory_with(&[(1, 4..=5), (1, 7..=9), (3, 10..=14)], &[(3, third)]);
+        let spans = with_gap
+            .recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
+            .expect("a recovery path");
+        assert_eq!(with_gap.last_reachable_segment(&spans), Some((TimelineId(1), 5)));
+    }
+}

@@ -1,0 +1,259 @@
+//! Builds an [`Inventory`] without listing all WAL, so that routine work does not grow with the archive.
+
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::error::Error;
+use crate::wal::inventory::{Inventory, SegmentRange, inventory, without_segments};
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::wal::wal_name::Segment;
+use agent_core::pg::TimelineId;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::{BTreeSet, VecDeque};
+
+/// The number of concurrent requests.
+pub(crate) const CONCURRENCY: usize = 8;
+
+/// Returns an inventory with the histories and deletion records of an incarnation, and only the WAL directories that
+/// `backup` needs.
+///
+/// # Errors
+/// Fails if the listing fails or a history file cannot be read.
+pub async fn inventory_for(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backup: &BackupMetadata,
+) -> Result<Inventory, Error> {
+    let mut found = without_segments(repository, incarnation, backup.segment_bytes).await?;
+    found.add_segments_of(repository, incarnation, backup).await?;
+    Ok(found)
+}
+
+/// Like [`inventory_for`], for several backups.
+pub async fn inventory_for_all(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backups: &[BackupMetadata],
+) -> Result<Inventory, Error> {
+    let Some(newest) = backups.last() else {
+        return Ok(Inventory::default());
+    };
+    let mut found = without_segments(repository, incarnation, newest.segment_bytes).await?;
+    let wanted: BTreeSet<WalDirectory> = backups
+        .iter()
+        .flat_map(|backup| found.directories_of(backup))
+        .collect();
+    found
+        .add_directories(repository, incarnation, wanted.into_iter().collect())
+        .await?;
+    Ok(found)
+}
+
+/// Like [`inventory_for`], but includes all later WAL.
+pub async fn inventory_from(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backup: &BackupMetadata,
+) -> Result<Inventory, Error> {
+    let mut found = without_segments(repository, incarnation, backup.segment_bytes).await?;
+    let mut directories = directories(repository, incarnation).await?;
+    directories.retain(|(_, log)| *log >= backup.start.0 >> 32);
+    found.add_directories(repository, incarnation, directories).await?;
+    Ok(found)
+}
+
+/// A directory with 4 GiB of WAL: the timeline, and the high half of the LSNs.
+type WalDirectory = (TimelineId, u64);
+
+async fn directories(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<WalDirectory>, Error> {
+    let number = |name: &String| u32::from_str_radix(name, 16).ok();
+    let timelines: Vec<u32> = repository
+        .store
+        .list_dirs(&incarnation.wal())
+        .await?
+        .iter()
+        .filter_map(number)
+        .collect();
+    let list = |timeline: u32| async move {
+        let logs = repository
+            .store
+            .list_dirs(&format!("{}/{timeline:08X}", incarnation.wal()))
+            .await?;
+        let logs = logs.iter().filter_map(number);
+        Ok::<Vec<WalDirectory>, Error>(logs.map(|log| (TimelineId(timeline), log.into())).collect())
+    };
+    stream::iter(timelines)
+        .map(list)
+        .buffered(CONCURRENCY)
+        .try_concat()
+        .await
+}
+
+/// The WAL directories that a partial inventory has not listed.
+#[derive(Debug, Default)]
+pub(crate) struct UnlistedDirectories(BTreeSet<WalDirectory>);
+
+impl UnlistedDirectories {
+    /// Lists the WAL of `backups`, and the end of each timeline.
+    pub(crate) async fn partial_inventory(
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        backups: &[BackupMetadata],
+    ) -> Result<(Inventory, UnlistedDirectories), Error> {
+        if backups.is_empty() {
+            return Ok((inventory(repository, incarnation).await?, UnlistedDirectories::default()));
+        }
+        let mut unlisted: BTreeSet<WalDirectory> = directories(repository, incarnation).await?.into_iter().collect();
+        let mut found = inventory_for_all(repository, incarnation, backups).await?;
+        // A file system keeps empty directories, so search backward until one has segments.
+        let mut timeline_with_end = None;
+        for (timeline, log) in unlisted.clone().into_iter().rev() {
+            if timeline_with_end != Some(timeline) {
+                found
+                    .add_directories(repository, incarnation, vec![(timeline, log)])
+                    .await?;
+                unlisted.remove(&(timeline, log));
+                timeline_with_end = found.has_any_in((timeline, log)).then_some(timeline);
+            }
+        }
+        for directory in backups.iter().flat_map(|backup| found.directories_of(backup)) {
+            unlisted.remove(&directory);
+        }
+        Ok((found, UnlistedDirectories(unlisted)))
+    }
+
+    /// Lists every directory that can hold a segment outside `spans`.
+    pub(crate) async fn list_outside(
+        &mut self,
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        spans: &[SegmentRange],
+        found: &mut Inventory,
+    ) -> Result<(), Error> {
+        let is_covered = |directory: &WalDirectory| found.span_of(*directory).without(spans).is_empty();
+        let (covered, outside): (BTreeSet<_>, BTreeSet<_>) = self.0.iter().copied().partition(is_covered);
+        self.0 = covered;
+        found
+            .add_directories(repository, incarnation, outside.into_iter().collect())
+            .await
+    }
+
+    /// Whether the segment may exist although `found` does not have it.
+    pub(crate) fn may_have(&self, found: &Inventory, timeline: TimelineId, number: u64) -> bool {
+        self.0
+            .contains(&(timeline, number.saturating_mul(found.segment_bytes) >> 32))
+    }
+}
+
+/// The state of repeated gap searches in one repository. Directories that were found complete are cached, and only a
+/// few are listed again in each search.
+#[derive(Debug, Default)]
+pub struct GapSearch {
+    /// The complete directories, in the order in which they were last listed.
+    complete: VecDeque<WalDirectory>,
+}
+
+impl GapSearch {
+    /// The number of complete directories that each search lists again.
+    const REFRESH_BATCH: usize = 64;
+
+    /// Returns an inventory of all segments. It does not have every segment's size and time.
+    ///
+    /// # Errors
+    /// Fails if the listing fails or a history file cannot be read.
+    pub async fn inventory(
+        &mut self,
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        segment_bytes: u64,
+    ) -> Result<Inventory, Error> {
+        let mut found = without_segments(repository, incarnation, segment_bytes).await?;
+        let all: BTreeSet<WalDirectory> = directories(repository, incarnation).await?.into_iter().collect();
+        self.complete.retain(|directory| all.contains(directory));
+        self.complete.drain(..self.complete.len().min(Self::REFRESH_BATCH));
+        let known: BTreeSet<WalDirectory> = self.complete.iter().copied().collect();
+        let numbers = |log: u64| (log << 32) / segment_bytes..((log + 1) << 32) / segment_bytes;
+        for (timeline, log) in &known {
+            found.segments.entry(*timeline).or_default().extend(numbers(*log));
+        }
+        let unknown: Vec<WalDirectory> = all.difference(&known).copied().collect();
+        for batch in unknown.chunks(Self::REFRESH_BATCH) {
+            found.written_ms.clear();
+            found.sizes.clear();
+            found.add_directories(repository, incarnation, batch.to_vec()).await?;
+        }
+        self.complete
+            .extend(unknown.into_iter().filter(|(timeline, log)| {
+                let archived = found.segments.get(timeline);
+                archived.is_some_and(|archived| numbers(*log).all(|number| archived.contains(&number)))
+            }));
+        Ok(found)
+    }
+}
+
+impl Inventory {
+    /// Adds the segments that [`BackupMetadata::missing_wal`] checks for `backup`.
+    pub async fn add_segments_of(
+        &mut self,
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        backup: &BackupMetadata,
+    ) -> Result<(), Error> {
+        self.add_directories(repository, incarnation, self.directories_of(backup))
+            .await
+    }
+
+    fn span_of(&self, (timeline, log): WalDirectory) -> SegmentRange {
+        let segments = (1 << 32) / self.segment_bytes;
+        SegmentRange {
+            timeline,
+            first: log * segments,
+            last: (log + 1) * segments - 1,
+        }
+    }
+
+    fn has_any_in(&self, directory: WalDirectory) -> bool {
+        let span = self.span_of(directory);
+        let numbers = self.segments.get(&span.timeline);
+        numbers.is_some_and(|numbers| numbers.range(span.first..=span.last).next().is_some())
+    }
+
+    fn directories_of(&self, backup: &BackupMetadata) -> Vec<WalDirectory> {
+        let origin = backup.start_timeline(self);
+        // A timeline begins with a copy of the segment in which its parent ended.
+        let begun_before_stop = self.histories.values().filter(|history| {
+            let begin = history.switches.last().map(|switch| self.segment_number(switch.end));
+            history.timeline > origin && begin <= Some(self.segment_number(backup.stop))
+        });
+        let mut timelines: Vec<_> = begun_before_stop.map(|history| history.timeline).collect();
+        timelines.extend([origin, backup.timeline]);
+        timelines.sort();
+        timelines.dedup();
+        let logs = backup.start.0 >> 32..=backup.stop.0 >> 32;
+        timelines
+            .iter()
+            .flat_map(|timeline| logs.clone().map(|log| (*timeline, log)))
+            .collect()
+    }
+
+    async fn add_directories(
+        &mut self,
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        directories: Vec<WalDirectory>,
+    ) -> Result<(), Error> {
+        let list = |(timeline, log): WalDirectory| async move {
+            repository.list(&incarnation.wal_directory(timeline, log)).await
+        };
+        let listed: Vec<_> = stream::iter(directories)
+            .map(list)
+            .buffered(CONCURRENCY)
+            .try_collect()
+            .await?;
+        for object in listed.into_iter().flatten() {
+            if let Some(segment) = object.key.rsplit('/').next().and_then(Segment::parse) {
+                self.insert(segment, object.modified_ms, object.bytes);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,354 @@
+//! Stores and fetches archived WAL files.
+//!
+//! Invariants: storing is idempotent and never overwrites intact content. Fetching returns only verified content.
+
+pub(super) mod discarded_wal;
+pub(super) mod inventory;
+pub(super) mod listing;
+pub(super) mod page_header;
+pub(super) mod read_ahead;
+pub(super) mod wal_check;
+pub(super) mod wal_conflict;
+pub(super) mod wal_name;
+pub(super) mod wal_records;
+pub(super) mod wal_repair;
+pub(super) mod wal_scan;
+
+use crate::format::envelope::{Header, Kind, hash};
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::wal::wal_repair::RepairOutcome;
+use crate::wal::page_header::check_segment;
+use crate::repository::Repository;
+use crate::store::{CreateOutcome, WRITE_MAX};
+use crate::wal::wal_check::{WalDamage, check_records};
+use crate::wal::wal_name::WalName;
+use agent_core::pg::{SystemId, TimelineHistory};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+
+/// A validated file from `pg_wal`, with its content. It is cheap to clone.
+#[derive(Debug, Clone)]
+pub struct WalFileContent {
+    pub name: WalName,
+    content: Arc<Vec<u8>>,
+    hash: Arc<str>,
+    /// The segment size, or 0 for other files.
+    pub segment_bytes: u64,
+}
+
+/// The node that archives a file, and the incarnation that it archives into.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WalSource {
+    pub incarnation: IncarnationKey,
+    /// The node's name.
+    pub node: String,
+    /// The newest epoch known to the node.
+    pub epoch: u64,
+    /// The node's wall clock time, which is informational.
+    pub now: String,
+    /// The file is past the point where the cluster left its timeline, so it is stored separately under `diverged/`.
+    pub diverged: bool,
+}
+
+impl WalSource {
+    fn about(&self) -> BTreeMap<String, String> {
+        BTreeMap::from([
+            ("node".to_owned(), self.node.clone()),
+            ("epoch".to_owned(), self.epoch.to_string()),
+            ("at".to_owned(), self.now.clone()),
+        ])
+    }
+}
+
+/// The outcome of archiving a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PutOutcome {
+    /// The file was written, with this stored size.
+    Written(u64),
+    /// The same content was already archived.
+    AlreadyStored,
+    /// The file replaced a damaged object, with this stored size.
+    Repaired(u64),
+    /// This copy is damaged, and another node has archived an intact one.
+    Superseded(WalDamage),
+}
+
+/// A verified file from the archive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FetchedWal {
+    pub header: Header,
+    pub content: Vec<u8>,
+}
+
+impl FetchedWal {
+    /// Writes the content to a file.
+    ///
+    /// # Errors
+    /// A failed write may leave a partial file.
+    pub fn write_to(&self, path: &Path) -> std::io::Result<()> {
+        let mut file = File::create(path)?;
+        self.content
+            .chunks(WRITE_MAX)
+            .try_for_each(|piece| file.write_all(piece))
+    }
+}
+
+impl WalFileContent {
+    /// Checks that a file's content matches its name and system identifier.
+    ///
+    /// # Errors
+    /// Returns [`Error::Refused`] if it does not.
+    pub fn check(name: WalName, system_id: SystemId, content: Vec<u8>) -> Result<WalFileContent, Error> {
+        let mut segment_bytes = 0;
+        match name {
+            WalName::Segment(segment) | WalName::Partial(segment) => {
+                segment_bytes = check_segment(segment, system_id, &content)?.segment_bytes;
+            }
+            WalName::History(timeline) => {
+                let text = std::str::from_utf8(&content).ok();
+                if text
+                    .and_then(|text| TimelineHistory::parse(timeline, text))
+                    .is_none()
+                {
+                    return Err(Error::Refused {
+                        name: name.to_string(),
+                        why: "invalid timeline history file".to_owned(),
+                    });
+                }
+            }
+            WalName::Label(..) => {}
+        }
+        Ok(WalFileContent {
+            name,
+            hash: hash(&content).into(),
+            content: Arc::new(content),
+            segment_bytes,
+        })
+    }
+
+    /// Returns the first invalid record of a segment. Records that cross its boundaries are not checked.
+    #[must_use]
+    pub fn damage(&self) -> Option<WalDamage> {
+        let WalName::Segment(segment) = self.name else {
+            return None;
+        };
+        check_records(segment.start(self.segment_bytes), &self.content, None).err()
+    }
+
+    pub(crate) fn content(&self) -> &[u8] {
+        &self.content
+    }
+
+    /// Returns the content's buffer for reuse, or `None` if a clone still uses it.
+    #[must_use]
+    pub fn into_buffer(self) -> Option<Vec<u8>> {
+        Arc::into_inner(self.content)
+    }
+
+    /// Returns the BLAKE3 hash of the content, in hexadecimal.
+    #[must_use]
+    pub fn hash(&self) -> &str {
+        &self.hash
+    }
+
+    /// Returns whether this is an empty history file, which stands in for an unused timeline number.
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        let WalName::History(timeline) = self.name else {
+            return false;
+        };
+        let text = String::from_utf8_lossy(&self.content);
+        TimelineHistory::parse(timeline, &text).is_some_and(|history| history.switches.is_empty())
+    }
+
+    fn kind(&self) -> Kind {
+        match self.name {
+            WalName::Segment(_) => Kind::Segment,
+            WalName::Partial(_) => Kind::Partial,
+            WalName::History(_) => Kind::History,
+            WalName::Label(..) => Kind::Label,
+        }
+    }
+
+    fn key(&self, source: &WalSource) -> String {
+        let (incarnation, name) = (&source.incarnation, self.name.to_string());
+        match self.name {
+            _ if source.diverged => incarnation.diverged(&name, &source.node, &self.hash),
+            WalName::Segment(segment) => incarnation.segment(segment),
+            WalName::Partial(_) => incarnation.partial(&name, &source.node, &self.hash),
+            WalName::History(timeline) => incarnation.history(timeline),
+            WalName::Label(..) => incarnation.label(&name),
+        }
+    }
+}
+
+impl Repository {
+    /// Returns a handle that encrypts with a new data key for WAL, if the repository is encrypted. An archiver calls
+    /// this once.
+    pub async fn with_wal_data_key(&self, incarnation: &IncarnationKey) -> Result<Repository, Error> {
+        self.with_new_data_key(incarnation, "wal").await
+    }
+
+    /// Archives a file, and returns once it is durable. Idempotent: an existing object with the same content counts as
+    /// success, and a damaged one is repaired.
+    ///
+    /// # Errors
+    /// Returns [`Error::Conflict`] if other content exists. Nothing is overwritten then, and the file is saved in
+    /// quarantine. After any other error the file may or may not be stored, so retry.
+    pub async fn put_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<PutOutcome, Error> {
+        let key = file.key(source);
+        // Check first. On all nodes but the fastest the object already exists, and a check is cheaper than compressing.
+        match self.conflicting_hash(&key, file).await {
+            Ok(conflict) => return self.handle_existing(conflict, &key, file, source).await,
+            Err(error) if error.is_missing() => {}
+            Err(error @ Error::Damaged { .. }) => {
+                return match self.repair_wal(&key, file, source).await? {
+                    RepairOutcome::Done(stored) => Ok(stored),
+                    RepairOutcome::OtherContent(archived_hash) => self.handle_existing(Some(archived_hash), &key, file, source).await,
+                    RepairOutcome::NotNeeded => Err(error),
+                };
+            }
+            Err(error) => return Err(error),
+        }
+        let (created, bytes) = self.create_wal_object(key.clone(), file, source).await?;
+        // Confirm the result, whatever the store replied, because the server recycles the file afterward.
+        let conflict = match self.conflicting_hash(&key, file).await {
+            Err(error) if error.is_missing() => return Err(self.lost_write_error(&key)),
+            conflict => conflict?,
+        };
+        match (created, &conflict) {
+            (CreateOutcome::New, None) => Ok(PutOutcome::Written(bytes)),
+            _ => self.handle_existing(conflict, &key, file, source).await,
+        }
+    }
+
+    /// Saves a file that failed [`WalFileContent::check`] in quarantine, and returns its key. Safe to repeat.
+    ///
+    /// # Errors
+    /// The object could not be written.
+    pub async fn quarantine_wal(
+        &self,
+        name: WalName,
+        content: Vec<u8>,
+        source: &WalSource,
+    ) -> Result<String, Error> {
+        let file = WalFileContent {
+            name,
+            hash: hash(&content).into(),
+            content: Arc::new(content),
+            segment_bytes: 0,
+        };
+        let key = source
+            .incarnation
+            .quarantine(&name.to_string(), &source.node, &file.hash);
+        self.create_wal_object(key.clone(), &file, source).await?;
+        match self.conflicting_hash(&key, &file).await? {
+            None => Ok(key),
+            Some(_) => Err(self.damaged(&key, "content does not match the hash in its name")),
+        }
+    }
+
+    /// Returns whether the file is already archived with the same content.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable or the object is damaged.
+    pub async fn has_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<bool, Error> {
+        match self.conflicting_hash(&file.key(source), file).await {
+            Ok(found) => Ok(found.is_none()),
+            Err(error) if error.is_missing() => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the stored object's hash if its content differs from the file's.
+    async fn conflicting_hash(&self, key: &str, file: &WalFileContent) -> Result<Option<String>, Error> {
+        let header = self.header(key).await?;
+        let same = header.hash == *file.hash && header.bytes == file.content.len() as u64;
+        Ok((!same).then_some(header.hash))
+    }
+
+    async fn handle_existing(
+        &self,
+        archived_hash: Option<String>,
+        key: &str,
+        file: &WalFileContent,
+        source: &WalSource,
+    ) -> Result<PutOutcome, Error> {
+        let Some(archived_hash) = archived_hash else {
+            return Ok(PutOutcome::AlreadyStored);
+        };
+        if let Some(resolved) = self.resolve_conflict(key, file, source).await? {
+            return Ok(resolved);
+        }
+        let quarantine = source
+            .incarnation
+            .quarantine(&file.name.to_string(), &source.node, &file.hash);
+        // The key includes the hash, so retries do not create more copies.
+        self.create_wal_object(quarantine.clone(), file, source).await?;
+        Err(Error::Conflict {
+            repository: self.name().to_owned(),
+            key: key.to_owned(),
+            hashes: format!("archived hash {archived_hash}, local hash {}", file.hash),
+            quarantine,
+        })
+    }
+
+    async fn create_wal_object(
+        &self,
+        key: String,
+        file: &WalFileContent,
+        source: &WalSource,
+    ) -> Result<(CreateOutcome, u64), Error> {
+        let content = SharedContent(Arc::clone(&file.content));
+        let (name, known_hash) = (file.name.to_string(), Some(file.hash.to_string()));
+        self.create_hashed(key, file.kind(), &name, source.about(), content, known_hash)
+            .await
+    }
+
+    /// Replaces a damaged object with the file.
+    pub(crate) async fn replace_wal_object(
+        &self,
+        key: &str,
+        file: &WalFileContent,
+        source: &WalSource,
+    ) -> Result<u64, Error> {
+        let content = SharedContent(Arc::clone(&file.content));
+        self.replace_object(key, file.kind(), &file.name.to_string(), source.about(), content)
+            .await
+    }
+
+    /// Fetches and verifies a segment or history file.
+    ///
+    /// # Errors
+    /// Returns [`Error::Missing`] only if the store was reachable, holds this repository, and has no such object.
+    pub async fn get_wal(&self, incarnation: &IncarnationKey, name: WalName) -> Result<FetchedWal, Error> {
+        let key = match name {
+            WalName::Segment(segment) => incarnation.segment(segment),
+            WalName::History(timeline) => incarnation.history(timeline),
+            WalName::Label(..) => incarnation.label(&name.to_string()),
+            WalName::Partial(_) => {
+                return Err(Error::Refused {
+                    name: name.to_string(),
+                    why: "partial WAL segments are stored per node under \"partial/\"".to_owned(),
+                });
+            }
+        };
+        let (header, content) = self.read(&key).await?;
+        if header.name != name.to_string() {
+            return Err(self.damaged(&key, format!("object contains \"{}\" instead", header.name)));
+        }
+        Ok(FetchedWal { header, content })
+    }
+}
+
+struct SharedContent(Arc<Vec<u8>>);
+
+impl AsRef<[u8]> for SharedContent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}

@@ -1,0 +1,294 @@
+//! Verifies the page headers and record checksums of a WAL segment. PostgreSQL takes the first invalid record for the end of
+//! the WAL, so recovery would stop there without an error. The layout is that of `xlog_internal.h` and `xlogrecord.h`.
+
+use crate::wal::wal_records::{ALIGNMENT, FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, record_type};
+use agent_core::pg::Lsn;
+use serde::{Deserialize, Serialize};
+
+/// `XLP_FIRST_IS_OVERWRITE_CONTRECORD`: the server crashed within a record, and has abandoned it.
+const OVERWRITE_CONTRECORD: u16 = 8;
+/// `XLP_ALL_FLAGS`
+const ALL_FLAGS: u16 = 15;
+const RECORD_HEADER: usize = 24;
+const CHECKSUM_OFFSET: usize = 20;
+/// `XLOG_SWITCH` of `RM_XLOG_ID`. The rest of its segment is never read.
+const SWITCH: (u8, u8) = (0, 0x40);
+
+/// The first position at which recovery would stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("WAL is damaged at {at}: {fault}")]
+pub struct WalDamage {
+    pub at: Lsn,
+    pub fault: WalFault,
+}
+
+/// The kind of damage. An incomplete segment also ends with an invalid length or page header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum WalFault {
+    #[error("incorrect record checksum")]
+    Checksum,
+    #[error("invalid record length")]
+    Length,
+    #[error("invalid page header")]
+    PageHeader,
+}
+
+/// The checksum state of a record that is being read. `left` is its number of unread bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct RecordState {
+    /// `None` if the record began in a segment that was not checked.
+    start: Option<Lsn>,
+    header: Vec<u8>,
+    /// The CRC of the bytes after the header.
+    checksum: u32,
+    left: usize,
+}
+
+impl RecordState {
+    fn new(start: Option<Lsn>, left: usize) -> RecordState {
+        RecordState {
+            start,
+            header: Vec::with_capacity(RECORD_HEADER),
+            checksum: 0,
+            left,
+        }
+    }
+
+    fn read(&mut self, bytes: &[u8]) {
+        let (header, data) = bytes.split_at(bytes.len().min(RECORD_HEADER.saturating_sub(self.header.len())));
+        self.header.extend_from_slice(header);
+        self.checksum = crc32c::crc32c_append(self.checksum, data);
+        self.left -= bytes.len();
+    }
+
+    fn is_intact(&self) -> bool {
+        let parts = self.header.split_at_checked(CHECKSUM_OFFSET);
+        parts.is_some_and(|(covered, stored)| {
+            crc32c::crc32c_append(self.checksum, covered).to_le_bytes() == stored
+        })
+    }
+}
+
+/// The beginning of a record that continues in the next segment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenRecord {
+    next_segment: Lsn,
+    record: RecordState,
+}
+
+fn read_le<const BYTES: usize>(bytes: &[u8], at: usize) -> u64 {
+    let field = bytes.get(at..).and_then(<[u8]>::first_chunk::<BYTES>);
+    field.map_or(0, |field| {
+        field
+            .iter()
+            .rev()
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+    })
+}
+
+/// Checks the segment that begins at `start`. `before` is the result for the previous segment; without it, a record
+/// that began there is skipped.
+///
+/// # Errors
+/// Returns the first damage.
+pub fn check_records(
+    start: Lsn,
+    content: &[u8],
+    before: Option<OpenRecord>,
+) -> Result<Option<OpenRecord>, WalDamage> {
+    let mut open = before.filter(|it| it.next_segment == start).map(|it| it.record);
+    let lsn = |offset: usize| Lsn(start.0 + offset as u64);
+    let page_bytes = read_le::<4>(content, 36) as usize;
+    if !page_bytes.is_power_of_two() || !(1 << 10..=1 << 16).contains(&page_bytes) {
+        let fault = WalFault::PageHeader;
+        return Err(WalDamage { at: start, fault });
+    }
+    let mut timeline = 0;
+    for (index, page) in content.chunks(page_bytes).enumerate() {
+        let offset = index * page_bytes;
+        let (flags, left) = (read_le::<2>(page, 2) as u16, read_le::<4>(page, 16) as usize);
+        let continues = flags & FIRST_IS_CONTRECORD != 0;
+        let is_valid = read_le::<2>(page, 0) == read_le::<2>(content, 0)
+            && flags & !ALL_FLAGS == 0
+            && std::mem::replace(&mut timeline, read_le::<4>(page, 4)) <= timeline
+            && read_le::<8>(page, 8) == lsn(offset).0
+            && match &open {
+                Some(record) if continues => record.left == left,
+                Some(_) => flags & OVERWRITE_CONTRECORD != 0,
+                None => !continues || index == 0,
+            };
+        if !is_valid {
+            let at = open.and_then(|record| record.start).unwrap_or(lsn(offset));
+            let fault = WalFault::PageHeader;
+            return Err(WalDamage { at, fault });
+        }
+        open = continues.then(|| open.unwrap_or_else(|| RecordState::new(None, left)));
+        let mut at = if index == 0 { LONG_HEADER_BYTES } else { SHORT_HEADER_BYTES };
+        while at < page.len() {
+            let mut record = match (open.take(), read_le::<4>(page, at) as usize) {
+                (Some(record), _) => record,
+                (None, length) if length >= RECORD_HEADER => RecordState::new(Some(lsn(offset + at)), length),
+                // The skipped remainder was short enough to belong to a switch record.
+                (None, 0)
+                    if index == 0
+                        && continues
+                        && left < RECORD_HEADER
+                        && at <= LONG_HEADER_BYTES + RECORD_HEADER =>
+                {
+                    return Ok(None);
+                }
+                (None, _) => {
+                    let (at, fault) = (lsn(offset + at), WalFault::Length);
+                    return Err(WalDamage { at, fault });
+                }
+            };
+            let end = page.len().min(at.saturating_add(record.left));
+            record.read(&page[at..end]);
+            at = end.next_multiple_of(ALIGNMENT);
+            match record.start {
+                _ if record.left > 0 => open = Some(record),
+                Some(at) if !record.is_intact() => {
+                    let fault = WalFault::Checksum;
+                    return Err(WalDamage { at, fault });
+                }
+                Some(_) if record_type(&record.header) == Some(SWITCH) => return Ok(None),
+                _ => {}
+            }
+        }
+    }
+    let next_segment = lsn(content.len());
+    Ok(open.map(|record| OpenRecord { next_segment, record }))
+}
+
+/// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. Usually reads only the
+/// first pages.
+pub(crate) fn check_continuation(
+    start: Lsn,
+    content: &[u8],
+    before: Option<OpenRecord>,
+    standalone_result: Result<Option<OpenRecord>, WalDamage>,
+) -> Result<Option<OpenRecord>, WalDamage> {
+    let Some(open) = &before else { return standalone_result };
+    // Whole pages of any size, enough for the rest of the record and the page headers within it.
+    let head = (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1);
+    if standalone_result.is_err() || head >= content.len() {
+        return check_records(start, content, before);
+    }
+    check_records(start, &content[..head], before).and(standalone_result)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    const PAGE: usize = 8192;
+    pub(crate) const SEGMENT: usize = 1 << 20;
+
+    /// Returns two segments of timeline 1 from `start`, and their records' positions. The record lengths cycle through
+    /// `lengths`.
+    pub(crate) fn wal(start: u64, system_id: u64, lengths: &[usize]) -> (Vec<u8>, Vec<usize>) {
+        let (mut bytes, mut positions) = (Vec::new(), Vec::new());
+        let begin_page = |bytes: &mut Vec<u8>, left: usize| {
+            let at = bytes.len();
+            if at.is_multiple_of(PAGE) {
+                let is_first = at.is_multiple_of(SEGMENT);
+                bytes.extend(0xD110_u16.to_le_bytes());
+                bytes.extend((u16::from(left > 0) | u16::from(is_first) << 1).to_le_bytes());
+                bytes.extend(1_u32.to_le_bytes());
+                bytes.extend((start + at as u64).to_le_bytes());
+                bytes.extend((left as u64).to_le_bytes());
+                if is_first {
+                    bytes.extend(system_id.to_le_bytes());
+                    bytes.extend([SEGMENT as u32, PAGE as u32].map(u32::to_le_bytes).concat());
+                }
+            }
+        };
+        for length in lengths.iter().cycle() {
+            if bytes.len() >= 2 * SEGMENT {
+                break;
+            }
+            let mut record = vec![7; *length];
+            record[..4].copy_from_slice(&(*length as u32).to_le_bytes());
+            let checksum =
+                crc32c::crc32c_append(crc32c::crc32c(&record[RECORD_HEADER..]), &record[..CHECKSUM_OFFSET]);
+            record[CHECKSUM_OFFSET..RECORD_HEADER].copy_from_slice(&checksum.to_le_bytes());
+            begin_page(&mut bytes, 0);
+            positions.push(bytes.len());
+            for (done, byte) in record.iter().enumerate() {
+                begin_page(&mut bytes, length - done);
+                bytes.push(*byte);
+            }
+            bytes.resize(bytes.len().next_multiple_of(ALIGNMENT), 0);
+        }
+        bytes.truncate(2 * SEGMENT);
+        (bytes, positions)
+    }
+
+    fn check(bytes: &[u8]) -> Result<(), WalDamage> {
+        let open = check_records(Lsn(0), &bytes[..SEGMENT], None)?;
+        check_records(Lsn(SEGMENT as u64), &bytes[SEGMENT..], open).map(drop)
+    }
+
+    #[test]
+    fn locates_damaged_record_even_across_segments() {
+        let (intact, positions) = wal(0, 1, &[24, 20_000, 104, 8_120]);
+        assert_eq!(check(&intact), Ok(()));
+        assert!(check_records(Lsn(SEGMENT as u64), &intact[SEGMENT..], None).is_ok());
+        let in_page_headers = [PAGE, PAGE + 9, 3 * PAGE + 16, SEGMENT + 16];
+        let in_records = [40, 61, 5_000, SEGMENT - 1, SEGMENT + 41, SEGMENT + 300_000];
+        for at in in_page_headers.into_iter().chain(in_records) {
+            let mut damaged = intact.clone();
+            damaged[at] ^= 0x10;
+            let record = positions.iter().rfind(|start| **start <= at);
+            assert_eq!(
+                check(&damaged).err().map(|it| it.at.0 as usize),
+                record.copied(),
+                "{at}"
+            );
+        }
+        let mut zeroed = intact;
+        zeroed[positions[9]..SEGMENT].fill(0);
+        assert_eq!(check(&zeroed).map_err(|it| it.fault), Err(WalFault::Length));
+    }
+
+    #[test]
+    fn checking_a_segment_in_advance_gives_the_same_result() {
+        for lengths in [&[24, 20_000, 104][..], &[100], &[300_000], &[900_000]] {
+            let (intact, _) = wal(0, 1, lengths);
+            let before = check_records(Lsn(0), &intact[..SEGMENT], None).expect("intact");
+            for at in [
+                None,
+                Some(2),
+                Some(16),
+                Some(41),
+                Some(9_000),
+                Some(70_000),
+                Some(600_000),
+            ] {
+                let mut second = intact[SEGMENT..].to_vec();
+                at.into_iter().for_each(|at| second[at] ^= 1);
+                let start = Lsn(SEGMENT as u64);
+                let standalone_result = check_records(start, &second, None);
+                assert_eq!(
+                    check_continuation(start, &second, before.clone(), standalone_result),
+                    check_records(start, &second, before.clone()),
+                    "{lengths:?} {at:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_switch_and_an_abandoned_record_are_not_damage() {
+        let (mut switched, _) = wal(0, 1, &[100]);
+        test_support::end_wal_segment(&mut switched);
+        assert_eq!(check_records(Lsn(0), &switched[..SEGMENT], None), Ok(None));
+
+        let (mut crashed, _) = wal(0, 1, &[20_000]);
+        crashed[SEGMENT + 2] = 2 | OVERWRITE_CONTRECORD as u8;
+        test_support::end_wal_segment(&mut crashed[SEGMENT..]);
+        assert_eq!(check(&crashed), Ok(()));
+        crashed[SEGMENT + 2] = 2;
+        assert!(check(&crashed).is_err());
+    }
+}

@@ -1,0 +1,108 @@
+//! Reads archived WAL records in replay order.
+
+use crate::error::Error;
+use crate::wal::inventory::Inventory;
+use crate::format::layout::IncarnationKey;
+use crate::restore::restore_plan::{RestorePlan, PlanError};
+use crate::repository::Repository;
+use crate::timestamp;
+use crate::wal::wal_name::{Segment, WalName};
+use crate::wal::wal_records::RecordReader;
+use crate::restore::target_search::{ReadSegment, commit_time};
+use agent_core::pg::{Lsn, TimelineId};
+use futures::future::FutureExt;
+use futures::stream::{self, StreamExt};
+
+/// The number of segments that are read concurrently.
+const CONCURRENCY: usize = 2;
+/// How far the clocks of the store and the server may differ.
+pub(crate) const CLOCK_SKEW_MS: i64 = 3_600_000;
+
+/// Returns the first result of `visit`, which receives the position and the leading bytes of each record.
+pub(crate) async fn find_record<T>(
+    read: &ReadSegment<'_>,
+    segments: Vec<Segment>,
+    segment_bytes: u64,
+    mut visit: impl FnMut(Lsn, &[u8]) -> Option<T>,
+) -> Result<Option<T>, Error> {
+    let reading = segments
+        .into_iter()
+        .map(|segment| read(segment).map(move |content| (segment, content)));
+    let mut reading = stream::iter(reading).buffered(CONCURRENCY);
+    let mut unfinished: Option<(Lsn, Vec<u8>)> = None;
+    while let Some((segment, content)) = reading.next().await {
+        let content = content?.unwrap_or_default();
+        let start = segment.start(segment_bytes).0;
+        let mut pages = RecordReader::new(&content);
+        let rest = pages.leading_continuation();
+        if let Some((at, beginning)) = unfinished.take()
+            && !rest.is_empty()
+            && start.saturating_sub(at.0) <= segment_bytes
+            && let Some(found) = visit(at, &[beginning, rest].concat())
+        {
+            return Ok(Some(found));
+        }
+        while let Some(record) = pages.next_record() {
+            let at = Lsn(start + record.offset as u64);
+            if record.is_truncated {
+                unfinished = Some((at, record.bytes));
+            } else if let Some(found) = visit(at, &record.bytes) {
+                return Ok(Some(found));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The record before which a recovery along `plan` stops if it includes all commits up to `until`, in microseconds.
+///
+/// # Errors
+/// No later commit is archived, or a segment could not be read.
+pub async fn first_commit_after(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    inventory: &Inventory,
+    plan: &RestorePlan,
+    until: i64,
+) -> Result<Lsn, PlanError> {
+    let read = |segment: Segment| {
+        async move {
+            Ok(Some(
+                repository.get_wal(incarnation, WalName::Segment(segment)).await?.content,
+            ))
+        }
+        .boxed()
+    };
+    let mut segments: Vec<(TimelineId, u64)> = Vec::new();
+    for range in &plan.spans {
+        // A timeline's last segment may exist only as the beginning of the next timeline.
+        let last = plan.reach_at.1;
+        let copy = inventory
+            .fork_segment_copy(range.timeline, last + 1)
+            .filter(|_| range.contains(plan.timeline, last));
+        let numbers = (range.first..=range.last.min(last)).map(|number| (range.timeline, number));
+        segments.extend(numbers.chain(copy.map(|(timeline, _)| (timeline, last + 1))));
+    }
+    let is_early = |segment: &(TimelineId, u64)| {
+        let written = inventory.written_ms.get(segment);
+        written.is_some_and(|ms| *ms < until / 1_000 - CLOCK_SKEW_MS)
+    };
+    let segments = segments
+        .into_iter()
+        .skip_while(is_early)
+        .map(|(timeline, number)| Segment::numbered(timeline, number, inventory.segment_bytes))
+        .collect();
+    let end = inventory
+        .fork_segment_copy(plan.timeline, plan.reach_at.1 + 1)
+        .map_or(Lsn(u64::MAX), |(_, end)| end);
+    let is_later = |at: Lsn, record: &[u8]| {
+        ((plan.start..end).contains(&at) && commit_time(record)? > until).then_some(at)
+    };
+    let found = find_record(&read, segments, inventory.segment_bytes, is_later).await;
+    let found = found.map_err(|error| PlanError::SearchFailed(error.to_string()))?;
+    found.ok_or_else(|| PlanError::TargetNotArchived {
+        target: timestamp::format_micros(until),
+        reach: plan.reach.clone(),
+        until: plan.reach_ms.map(timestamp::format_millis).unwrap_or_default(),
+    })
+}

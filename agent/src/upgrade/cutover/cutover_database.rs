@@ -1,0 +1,274 @@
+//! The per-database steps of a cutover or rollback.
+//!
+//! While neither cluster accepts clients, the remaining changes are replicated, sequences are copied, and the slot for
+//! reverse replication is positioned.
+
+use crate::upgrade::replication::continuity::{self, CommitMode};
+use crate::upgrade::cutover::extension_rows::ExtensionRows;
+use crate::upgrade::replication::{self, SubscriptionStart, Gap, ReplicationLink, query_text};
+use crate::upgrade::primary::Primary;
+use crate::upgrade::cutover::logical_slots::{self, ConsumerSlot, SlotOrigin};
+use crate::upgrade::replication::schema::Database;
+use crate::upgrade::cutover::sequences::Sequences;
+use crate::upgrade::replication::slot_copies;
+use crate::upgrade::replication::wal_marker;
+use crate::config::HostPort;
+use agent_postgres::Session;
+use futures::future::try_join_all;
+use std::time::Duration;
+
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(1);
+/// How long replication may take to catch up before clients are paused.
+pub(in crate::upgrade) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Clients are not paused while replication lags by more than this.
+const MAX_LAG: Duration = Duration::from_secs(1);
+
+/// The result of the preparation that runs before clients are paused.
+pub(in crate::upgrade) struct PreparedCutover {
+    pub pairs: Vec<DatabasePair>,
+    /// The target's standbys that have not synchronized the reverse replication slots.
+    without_slot: Vec<HostPort>,
+}
+
+/// One database, with a session on each cluster.
+pub(in crate::upgrade) struct DatabasePair {
+    pub database: Database,
+    pub from: Session,
+    pub to: Session,
+    sequences: Sequences,
+    extension_rows: ExtensionRows,
+    /// The consumers whose slots are ready on the target.
+    pub consumers: Vec<ConsumerSlot>,
+}
+
+/// Does all the work that is possible before clients are paused: opens sessions, lets replication catch up, and creates
+/// the slots.
+pub(in crate::upgrade) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]) -> Result<PreparedCutover, String> {
+    let mut pairs: Vec<DatabasePair> = try_join_all(databases.iter().map(|database| async move {
+        let name = &database.name;
+        let pair = DatabasePair {
+            from: from.open(name).await?,
+            to: to.open(name).await?,
+            database: database.clone(),
+            sequences: Sequences::default(),
+            extension_rows: ExtensionRows::default(),
+            consumers: Vec::new(),
+        };
+        if continuity::verify(to, &pair.to).await?.is_none() {
+            return Err(Gap::SubscriberFailedOver(name.clone()).to_string());
+        }
+        continuity::make_asynchronous(&pair.to).await?;
+        // The cluster that serves clients is complete by definition, and becomes the subscriber.
+        continuity::record_baseline(&pair.from, CommitMode::Synchronous).await?;
+        pair.catch_up().await?;
+        // These steps are repeated while clients are paused. Running them now reveals failures before anything has to
+        // be reverted.
+        pair.require_no_prepared_transaction().await?;
+        let sequences = Sequences::prepare(&pair.from, &pair.to).await?;
+        let extension_rows = ExtensionRows::prepare(&pair.from, &pair.to).await?;
+        let pair = DatabasePair {
+            sequences,
+            extension_rows,
+            ..pair
+        };
+        // Replace any slot left by a reverted attempt. Creating a slot is slow, so it happens before the pause.
+        replication::drop_slot(&pair.to, &pair.database).await?;
+        replication::create_reverse_slot(&pair.to, &pair.database).await?;
+        Ok::<_, String>(pair)
+    }))
+    .await?;
+    let without_slot = slot_copies::synchronize_to_standbys(to, &pairs).await?;
+    // This comes last, because after a failure these slots would retain WAL on a cluster that has no consumers.
+    for index in 0..pairs.len() {
+        if let Err(why) = logical_slots::migrate_logical_slots(&mut pairs[index]).await {
+            drop_new_consumer_slots(&pairs).await;
+            return Err(why);
+        }
+    }
+    Ok(PreparedCutover { pairs, without_slot })
+}
+
+impl PreparedCutover {
+    /// Appends notes for the operator to `remarks`, and joins them into the status message for a completed switch.
+    pub fn remarks(&self, mut remarks: Vec<String>) -> String {
+        let consumers = |is_reused: bool| {
+            let consumers = self.pairs.iter().flat_map(|pair| {
+                let database = &pair.database.name;
+                let wanted = pair
+                    .consumers
+                    .iter()
+                    .filter(move |consumer| (consumer.origin == SlotOrigin::Reused) == is_reused);
+                wanted.map(move |consumer| format!("{} of {database} at {}", consumer.slot, consumer.start_lsn))
+            });
+            consumers.collect::<Vec<_>>().join(", ")
+        };
+        let (recreated, reused) = (consumers(false), consumers(true));
+        let unsynchronized = self.without_slot.iter().map(HostPort::to_string);
+        let unsynchronized = unsynchronized.collect::<Vec<_>>().join(", ");
+        if !recreated.is_empty() {
+            remarks.push(format!(
+                "logical replication consumers continue with the same slot names and receive the last few seconds of changes twice: {recreated}"
+            ));
+        }
+        if !reused.is_empty() {
+            remarks.push(format!(
+                "disconnected logical replication consumers resume at their previous positions on this cluster: {reused}"
+            ));
+        }
+        let skipped = self.pairs.iter().flat_map(|pair| {
+            let describe = |table: &String| format!("{} in {}", table, pair.database.name);
+            pair.extension_rows.skipped.iter().map(describe)
+        });
+        let skipped = skipped.collect::<Vec<_>>().join(", ");
+        if !skipped.is_empty() {
+            remarks.push(format!("extension data that was not copied: {skipped}"));
+        }
+        if !unsynchronized.is_empty() {
+            remarks.push(format!(
+                "the reverse replication slot is not yet synchronized to {unsynchronized}: a failover there would make rollback impossible"
+            ));
+        }
+        remarks.join("; ")
+    }
+}
+
+/// Drops the consumer slots that a failed attempt created. Slots that existed before are kept, because their consumers
+/// may still need them.
+pub(in crate::upgrade) async fn drop_new_consumer_slots(pairs: &[DatabasePair]) {
+    for pair in pairs {
+        for consumer in pair.consumers.iter().filter(|consumer| consumer.origin == SlotOrigin::Created) {
+            if let Err(why) = logical_slots::drop_slot(&pair.to, &consumer.slot).await {
+                tracing::warn!(
+                    slot = consumer.slot,
+                    why,
+                    "could not drop a leftover logical replication slot"
+                );
+            }
+        }
+    }
+}
+
+/// Waits until the target has every commit, runs `copy_rest`, and positions the reverse slots. The source must have no
+/// clients.
+pub(in crate::upgrade) async fn finish_replication(
+    pairs: &[DatabasePair],
+    copy_rest: impl Future<Output = Result<(), String>>,
+) -> Result<(), String> {
+    let drain = try_join_all(pairs.iter().map(|pair| async move {
+        pair.require_no_prepared_transaction().await?;
+        pair.wait_for_marker(DRAIN_TIMEOUT).await?;
+        pair.extension_rows.synchronize(&pair.from, &pair.to).await?;
+        pair.sequences.copy_changes(&pair.from, &pair.to).await
+    }));
+    tokio::try_join!(drain, copy_rest)?;
+    let begin = pairs
+        .iter()
+        .map(|pair| replication::start_reverse_slot_here(&pair.to, &pair.database));
+    try_join_all(begin).await.map(drop)
+}
+
+/// Reverses the direction of replication, after clients have moved from `to` to `from`.
+pub(in crate::upgrade) async fn reverse_replication(from: &Primary, to: &Primary, databases: &[Database]) -> Result<(), String> {
+    for database in databases {
+        // Stop the old direction first, so that rows are not replicated back.
+        let old_direction = ReplicationLink {
+            from: to,
+            to: from,
+            database,
+        };
+        old_direction.unsubscribe().await?;
+        replication::drop_slot(&to.open(&database.name).await?, database).await?;
+        ReplicationLink { from, to, database }.subscribe(SubscriptionStart::AtCutover).await?;
+    }
+    Ok(())
+}
+
+/// The purpose of a marker. Each has its own row, so that they do not overwrite each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::upgrade) enum MarkerKind {
+    Cutover = 1,
+    Comparison = 2,
+}
+
+/// Commits a marker row on `from` and waits for it on `to`. Commits are applied in order, so all earlier ones have then
+/// arrived.
+///
+/// The marker is a random number. After a failover the subscriber may have rows that the publisher has lost, and a
+/// counter could mistake one of those for the new marker. A database without the marker table uses a [`wal_marker`]
+/// instead.
+pub(in crate::upgrade) async fn wait_for_marker(
+    from: &Session,
+    to: &Session,
+    database: &Database,
+    kind: MarkerKind,
+    timeout: Duration,
+) -> Result<(), String> {
+    let begun = tokio::time::Instant::now();
+    let pause = || async move {
+        if begun.elapsed() > timeout {
+            return Err(format!(
+                "replication of database \"{}\" did not catch up within {} ms",
+                database.name,
+                timeout.as_millis()
+            ));
+        }
+        tokio::time::sleep(POLL).await;
+        Ok::<(), String>(())
+    };
+    if wal_marker::is_used(from).await? {
+        let mut wait = wal_marker::MarkerWait::default();
+        while !wait.has_caught_up(from, to, database).await? {
+            pause().await?;
+        }
+        return Ok(());
+    }
+    let (row, number) = (kind as i32, rand::random::<u64>() >> 1);
+    let sent = format!("UPDATE pgctl_upgrade.mark SET turn = {number} WHERE id = {row} RETURNING 1");
+    let sent = query_text(from, "write a replication marker", &sent).await?;
+    sent.ok_or(
+        "the marker row is missing from table \"pgctl_upgrade.mark\"; run `pgctl upgrade abort` and start again",
+    )?;
+    let arrived = format!("SELECT 1 FROM pgctl_upgrade.mark WHERE id = {row} AND turn = {number}");
+    while query_text(to, "wait for a replication marker", &arrived)
+        .await?
+        .is_none()
+    {
+        pause().await?;
+    }
+    Ok(())
+}
+
+impl DatabasePair {
+    /// Waits until a commit reaches the subscriber within [`MAX_LAG`].
+    async fn catch_up(&self) -> Result<(), String> {
+        let begun = tokio::time::Instant::now();
+        while begun.elapsed() < CATCH_UP_TIMEOUT {
+            let sent = tokio::time::Instant::now();
+            self.wait_for_marker(CATCH_UP_TIMEOUT).await?;
+            if sent.elapsed() <= MAX_LAG {
+                return Ok(());
+            }
+        }
+        Err(format!(
+            "replication lag in database \"{}\" stayed above {} s",
+            self.database.name,
+            MAX_LAG.as_secs()
+        ))
+    }
+
+    pub async fn wait_for_marker(&self, timeout: Duration) -> Result<(), String> {
+        wait_for_marker(&self.from, &self.to, &self.database, MarkerKind::Cutover, timeout).await
+    }
+
+    async fn require_no_prepared_transaction(&self) -> Result<(), String> {
+        let sql = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database() LIMIT 1";
+        match query_text(&self.from, "check for prepared transactions", sql).await? {
+            None => Ok(()),
+            Some(gid) => Err(format!(
+                "database \"{}\" has prepared transaction {gid}; commit it or roll it back",
+                self.database.name
+            )),
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Cutover and rollback: prepares the other cluster, pauses clients, and commits the one log entry that decides which
+//! cluster serves them.
+
+pub(super) mod cutover_database;
+pub(super) mod extension_rows;
+pub(super) mod logical_slots;
+pub(super) mod not_valid_constraints;
+pub(super) mod reconcile;
+pub(super) mod sequences;
+
+use super::replication::continuity::lost_commits_since;
+use super::executor::UpgradeExecutor;
+use super::new_cluster::forwarding::route_subscriptions;
+use super::cutover::reconcile::{Difference, Direction, UpgradeGate};
+use super::primary::{connect, fetch_new_cluster};
+use super::service::set_new_cluster_admission;
+use super::cutover::cutover_database::{self, PreparedCutover};
+use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
+use agent_core::units::HumanDuration;
+use agent_postgres::Session;
+use futures::future::OptionFuture;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long clients may be paused before the attempt is reverted.
+const CUTOVER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(1);
+const READINESS_POLL: Duration = Duration::from_millis(250);
+
+impl UpgradeExecutor<'_> {
+    /// Switches clients to the new cluster. Until the entry that records the switch is committed, any failure reverts
+    /// the attempt.
+    pub(super) async fn cut_over(&self) -> Result<(), String> {
+        let readiness = self.wait_until_ready().await;
+        let (old, new) = (self.old_primary()?, self.new_primary().await?);
+        let databases = self.databases(&old).await?;
+        let gate = UpgradeGate {
+            executor: self,
+            from: &old,
+            to: &new,
+            databases: &databases,
+            direction: Direction::Cutover,
+        };
+        let ready = async {
+            readiness?;
+            if lost_commits_since(&old, self.upgrade.phase_since) {
+                return Err(
+                    "the old cluster failed over with data loss, so the new one may have diverged".to_owned(),
+                );
+            }
+            let (forwards, obstacles) = self.decide_on_forwarding().await?;
+            let publisher = if forwards {
+                old.through_bypass(self.upgrade)
+            } else {
+                old.clone()
+            };
+            route_subscriptions(&publisher, &new, &databases).await?;
+            self.confirm_inheritance(&new.agent).await?;
+            let (blocking, remark) = self.classify_obstacles(obstacles);
+            let mut snapshot = gate.pass(blocking).await?;
+            snapshot.remarks.extend(remark);
+            let channel = connect(self.upgrades, &new.agent).await?;
+            Ok::<_, String>((snapshot, cutover_database::prepare(&old, &new, &databases).await?, channel))
+        };
+        let (snapshot, ready, channel) = match ready.await {
+            Ok(ready) => ready,
+            Err(why) => {
+                self.set_status(&format!("could not start the cutover: {why}"), true, None)
+                    .await;
+                return Ok(());
+            }
+        };
+        let Some(begun) = self.begin_switch_with(&ready, UpgradePhase::CuttingOver).await? else {
+            return Ok(());
+        };
+        let turn = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
+        let work = async {
+            while self.server.admits_clients() != Some(false) {
+                tokio::time::sleep(POLL).await;
+            }
+            tracing::info!(after = %HumanDuration(begun.elapsed()), "all client sessions have ended");
+            agent_ports::failpoint::reach("cutover-clients-closed");
+            cutover_database::finish_replication(&ready.pairs, gate.pass_again(&snapshot, &ready.pairs)).await
+        };
+        self.record_outcome(begun, turn, work, UpgradePhase::Switched, UpgradePhase::Following)
+            .await?;
+        let state = self.upgrades.consensus.state();
+        if let Some(upgrade) = state
+            .upgrade
+            .as_ref()
+            .filter(|it| it.phase == UpgradePhase::Switched)
+        {
+            agent_ports::failpoint::reach("cutover-recorded");
+            set_new_cluster_admission(&channel, &new, upgrade.new_cluster_admission()).await?;
+            self.release_poolers(upgrade);
+            self.report_pause(begun, &ready.remarks(snapshot.remarks)).await;
+        } else {
+            cutover_database::drop_new_consumer_slots(&ready.pairs).await;
+        }
+        Ok(())
+    }
+
+    /// Switches clients back to the old cluster, like a cutover in reverse.
+    pub(super) async fn roll_back(&self) -> Result<(), String> {
+        let (old, new) = (self.old_primary()?, self.new_primary().await?);
+        let databases = self.databases(&old).await?;
+        let channel = connect(self.upgrades, &new.agent).await?;
+        let gate = UpgradeGate {
+            executor: self,
+            from: &new,
+            to: &old,
+            databases: &databases,
+            direction: Direction::Rollback,
+        };
+        let ready = async {
+            self.adopt_changes(&new).await?;
+            let snapshot = gate.pass(Vec::new()).await?;
+            Ok::<_, String>((snapshot, cutover_database::prepare(&new, &old, &databases).await?))
+        };
+        let (snapshot, ready) = match ready.await {
+            Ok(ready) => ready,
+            Err(why) => {
+                self.set_status(&format!("could not start the rollback: {why}"), true, None)
+                    .await;
+                return Ok(());
+            }
+        };
+        let Some(begun) = self.begin_switch_with(&ready, UpgradePhase::RollingBack).await? else {
+            return Ok(());
+        };
+        let turn = self.wait_for_phase(UpgradePhase::RollingBack).await?;
+        let wanted = self
+            .upgrades
+            .consensus
+            .state()
+            .upgrade
+            .as_ref()
+            .map(Upgrade::new_cluster_admission);
+        let work = async {
+            let wanted = wanted.ok_or("the upgrade has ended")?;
+            set_new_cluster_admission(&channel, &new, wanted).await?;
+            cutover_database::finish_replication(&ready.pairs, gate.pass_again(&snapshot, &ready.pairs)).await
+        };
+        self.record_outcome(begun, turn, work, UpgradePhase::Following, UpgradePhase::Switched)
+            .await?;
+        if self.current_phase() == Some(UpgradePhase::Following) {
+            while self.server.admits_clients() != Some(true) && begun.elapsed() < CUTOVER_TIMEOUT {
+                tokio::time::sleep(POLL).await;
+            }
+            self.report_pause(begun, &ready.remarks(snapshot.remarks)).await;
+            agent_ports::failpoint::reach("rollback-recorded");
+            cutover_database::reverse_replication(&old, &new, &databases).await?;
+        } else {
+            cutover_database::drop_new_consumer_slots(&ready.pairs).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the blocking obstacles, and a remark. Obstacles to port forwarding block only `--replace`; other
+    /// upgrades proceed without forwarding.
+    pub(super) fn classify_obstacles(&self, obstacles: Vec<Difference>) -> (Vec<Difference>, Option<String>) {
+        if self.upgrade.options.replaces || obstacles.is_empty() {
+            return (obstacles, None);
+        }
+        let why = super::cutover::reconcile::describe(&obstacles.iter().collect::<Vec<_>>());
+        let remark = format!("clients must use the new ports, because the old ones are not forwarded: {why}");
+        (Vec::new(), Some(remark))
+    }
+
+    async fn begin_switch_with(&self, ready: &PreparedCutover, phase: UpgradePhase) -> Result<Option<Instant>, String> {
+        let begun = async {
+            let backends = match ready.pairs.first() {
+                Some(pair) => backend_ids(&pair.from).await?,
+                None => BTreeSet::new(),
+            };
+            self.begin_switch(phase, backends).await
+        };
+        let begun = begun.await;
+        if !matches!(begun, Ok(Some(_))) {
+            cutover_database::drop_new_consumer_slots(&ready.pairs).await;
+        }
+        begun
+    }
+
+    /// Pauses the poolers and enters `phase`, which rejects clients; `None` if a pooler cannot be paused. `backends` are the
+    /// process IDs of the server that clients write to.
+    pub(super) async fn begin_switch(
+        &self,
+        phase: UpgradePhase,
+        backends: BTreeSet<i32>,
+    ) -> Result<Option<Instant>, String> {
+        let poolers = (self.upgrades.poolers)();
+        let paused = OptionFuture::from(poolers.as_ref().map(|poolers| poolers.pause(backends)));
+        let hold = match paused.await.transpose() {
+            Ok(hold) => hold,
+            Err(why) => {
+                let why = format!("clients were not switched: could not pause a connection pooler: {why}");
+                self.set_status(&why, true, None).await;
+                return Ok(None);
+            }
+        };
+        let begun = Instant::now();
+        self.advance_to(phase).await?;
+        if hold.is_some() {
+            // The local state must show the new phase before it decides about the pause.
+            let mut states = self.upgrades.consensus.watch();
+            let applied = states.wait_for(|state| {
+                state.upgrade.as_ref().map(|it| it.phase_since) != Some(self.upgrade.phase_since)
+            });
+            drop(tokio::time::timeout(CUTOVER_TIMEOUT, applied).await);
+        }
+        Ok(Some(begun))
+    }
+
+    /// Lets the poolers resume, because the new cluster accepts clients.
+    pub(super) fn release_poolers(&self, upgrade: &Upgrade) {
+        if let Some(poolers) = (self.upgrades.poolers)() {
+            poolers.new_cluster_serves(upgrade.new_turn);
+        }
+    }
+
+    /// Runs `work` within the remaining pause, and records which cluster serves clients: phase `success_phase` on success,
+    /// `failure_phase` otherwise.
+    async fn record_outcome(
+        &self,
+        begun: Instant,
+        turn: u64,
+        work: impl Future<Output = Result<(), String>>,
+        success_phase: UpgradePhase,
+        failure_phase: UpgradePhase,
+    ) -> Result<(), String> {
+        let remaining = CUTOVER_TIMEOUT.saturating_sub(begun.elapsed());
+        let outcome = match tokio::time::timeout(remaining, work).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(format!(
+                "disconnecting clients and applying the last changes took longer than {}",
+                HumanDuration(CUTOVER_TIMEOUT)
+            )),
+        };
+        let why = match outcome {
+            Ok(()) => match self.advance_from_turn(turn, success_phase).await {
+                Ok(()) => {
+                    tracing::info!(after = %HumanDuration(begun.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
+                    return self.wait_for_phase(success_phase).await.map(drop);
+                }
+                // The entry may have been committed despite the error. The log accepts whichever of the two entries
+                // comes first.
+                Err(error) => error.to_string(),
+            },
+            Err(why) => why,
+        };
+        tracing::warn!(why, "clients were not switched");
+        if let Err(error) = self.advance_from_turn(turn, failure_phase).await {
+            // The next step sees in the state which entry, if any, was committed.
+            tracing::warn!(%error, "could not immediately revert the attempt to switch clients");
+        }
+        self.set_status(&format!("clients were not switched: {why}"), false, None)
+            .await;
+        Ok(())
+    }
+
+    async fn report_pause(&self, begun: Instant, remarks: &str) {
+        let pause = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(pause_ms = pause, "switched clients to the other cluster");
+        self.set_status(remarks, false, Some(pause)).await;
+    }
+
+    fn current_phase(&self) -> Option<UpgradePhase> {
+        self.upgrades
+            .consensus
+            .state()
+            .upgrade
+            .as_ref()
+            .map(|upgrade| upgrade.phase)
+    }
+
+    /// Waits until this node has applied `phase`, and returns the turn number of its entry.
+    async fn wait_for_phase(&self, phase: UpgradePhase) -> Result<u64, String> {
+        let mut states = self.upgrades.consensus.watch();
+        let has_phase = |state: &Arc<ClusterState>| {
+            let upgrade = state.upgrade.as_ref();
+            upgrade.is_some_and(|upgrade| upgrade.phase == phase && upgrade.id == self.upgrade.id)
+        };
+        let seen = tokio::time::timeout(CUTOVER_TIMEOUT, states.wait_for(has_phase)).await;
+        match seen {
+            Ok(Ok(state)) => Ok(state.clients.turn),
+            _ => Err(format!(
+                "this agent did not receive the updated cluster state within {}",
+                HumanDuration(CUTOVER_TIMEOUT)
+            )),
+        }
+    }
+
+    /// The new cluster's standbys may still be joining when the phase `following` begins.
+    async fn wait_until_ready(&self) -> Result<(), String> {
+        self.require_no_rollout()?;
+        let deadline = Instant::now() + cutover_database::CATCH_UP_TIMEOUT;
+        loop {
+            match self.check_ready_to_serve().await {
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(READINESS_POLL).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Checks that the new cluster's synchronous standbys are in place.
+    async fn check_ready_to_serve(&self) -> Result<(), String> {
+        let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+        // A single-server cluster is always degraded, as the old one was.
+        let data_nodes = cluster.members.iter().filter(|member| member.kind == "data");
+        let has_standbys = data_nodes.count() > 1;
+        match cluster.sync {
+            Some(sync) if sync.changing || (sync.degraded && has_standbys) => {
+                Err("the new cluster does not have its standbys in sync; run `pgctl list` against the new cluster's agents".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+async fn backend_ids(session: &Session) -> Result<BTreeSet<i32>, String> {
+    let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0";
+    let rows = session.rows("list the backends", sql, CUTOVER_TIMEOUT).await;
+    let pids = rows
+        .map_err(|error| error.to_string())?
+        .into_iter()
+        .flatten()
+        .flatten();
+    Ok(pids.filter_map(|pid| pid.parse().ok()).collect())
+}

@@ -1,0 +1,138 @@
+//! The upgrade gate's checks and copies in one replicated database.
+
+use super::inventory::Inventory;
+use super::{Difference, Direction, large_objects};
+use crate::upgrade::replication::{ReplicationLink, UPGRADE_OBJECT_NAME};
+use crate::upgrade::primary::{query_without_timeout, query_pairs, query_value};
+use crate::upgrade::cutover::cutover_database::{CATCH_UP_TIMEOUT, MarkerKind, wait_for_marker};
+use agent_postgres::{Session, sql_literal};
+
+pub(super) const OBJECTS: &str = include_str!("objects.sql");
+
+/// Selects the name and detail of each object whose changes a cutover would lose or duplicate.
+const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
+    SELECT 'unlogged-table:' || oid::regclass, 'has rows, which are not replicated' FROM pg_class \
+    WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0 \
+    UNION ALL SELECT 'enabled-subscription:' || subname, 'would keep writing to the cluster that loses the clients; disable it' \
+    FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+    WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' AND subenabled";
+const ONLY_ON_THE_OLD_CLUSTER: &str = "SET LOCAL search_path = pg_catalog; \
+    SELECT 'subscription:' || subname, 'is not copied' FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+    WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' \
+    UNION ALL SELECT format('replica-trigger:%I on %s', tgname, tgrelid::regclass), \
+    'has fired again for replicated rows; check the tables that it writes with `pgctl upgrade compare`' \
+    FROM pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal";
+
+/// The populated materialized views, each after those that it reads directly or through views.
+const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
+    WITH RECURSIVE reads (view, source, depth) AS ( \
+      SELECT oid, oid, 0 FROM pg_class WHERE relkind = 'm' AND relispopulated \
+      UNION SELECT view, d.refobjid, depth + 1 FROM reads JOIN pg_rewrite r ON r.ev_class = source AND r.ev_type = '1' \
+      JOIN pg_depend d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid AND d.refclassid = 'pg_class'::regclass \
+      WHERE d.refobjid <> source AND depth < 100) \
+    SELECT view::regclass FROM reads GROUP BY view ORDER BY max(depth)";
+
+/// Returns the differences, and the [`large_objects::version`] that was copied.
+pub(super) async fn check(
+    link: &ReplicationLink<'_>,
+    direction: Direction,
+) -> Result<(Vec<Difference>, String), String> {
+    let name = &link.database.name;
+    let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
+    // The source has run the application's event triggers for these changes already.
+    query_without_timeout(&to, "SET session_replication_role = replica").await?;
+    let mut found = Inventory::read(&from, OBJECTS)
+        .await?
+        .apply_to(&to, OBJECTS)
+        .await?;
+    let version = large_objects::version(&from).await?;
+    found.extend(large_objects::synchronize(&from, &to).await?);
+    let mut exceptions = query_pairs(&from, NOT_REPLICATED).await?;
+    if direction == Direction::Cutover {
+        exceptions.extend(query_pairs(&from, ONLY_ON_THE_OLD_CLUSTER).await?);
+        found.extend(copy_ledger(&from, &to).await?);
+    }
+    found.extend(
+        exceptions
+            .into_iter()
+            .map(|(name, detail)| Difference::new(name, detail)),
+    );
+    found.extend(refresh_materialized_views(link, &from, &to).await?);
+    if let Err(why) = try_reverse_subscription(link, &from, &to).await {
+        found.push(Difference::new("reverse-replication:subscription", why));
+    }
+    Ok((found.into_iter().map(|it| it.in_database(name)).collect(), version))
+}
+
+async fn refresh_materialized_views(
+    link: &ReplicationLink<'_>,
+    from: &Session,
+    to: &Session,
+) -> Result<Vec<Difference>, String> {
+    let views: Vec<String> = query_without_timeout(from, MATERIALIZED_VIEWS)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect();
+    if !views.is_empty() {
+        // Catch up first, so that no refreshed view is older than it is on the source.
+        wait_for_marker(from, to, link.database, MarkerKind::Cutover, CATCH_UP_TIMEOUT).await?;
+    }
+    let mut found = Vec::new();
+    for view in views {
+        if let Err(why) = link
+            .to
+            .run_long(to, &format!("REFRESH MATERIALIZED VIEW {view}"))
+            .await
+        {
+            let detail = format!("could not be refreshed: {why}");
+            found.push(Difference::new(format!("materialized-view:{view}"), detail));
+        }
+    }
+    Ok(found)
+}
+
+/// Copies the ledger of schema changes. It cannot change during an upgrade. If the ledger consists of views, it is
+/// copied with the schema instead.
+async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, String> {
+    let tables = "SELECT 'pgctl.' || relname FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('pgctl') \
+                  AND relkind = 'r' AND relname IN ('rollout_steps', 'versions')";
+    let mut found = Vec::new();
+    for table in query_without_timeout(from, tables).await?.into_iter().flatten().flatten() {
+        let rows = query_value(
+            from,
+            &format!("SELECT coalesce(json_agg(t), '[]') FROM {table} t"),
+        )
+        .await?;
+        let write = format!(
+            "DELETE FROM {table}; INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, {})",
+            sql_literal(&rows)
+        );
+        if let Err(why) = query_without_timeout(to, &write).await {
+            found.push(Difference::new(
+                format!("ledger:{table}"),
+                format!("could not be copied: {why}"),
+            ));
+        }
+    }
+    Ok(found)
+}
+
+/// Proves that the current publisher can log in to the other cluster, and has every table that the other cluster
+/// publishes.
+async fn try_reverse_subscription(link: &ReplicationLink<'_>, from: &Session, to: &Session) -> Result<(), String> {
+    let published = format!("SELECT 1 FROM pg_catalog.pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
+    if query_without_timeout(to, &published).await?.is_empty() {
+        return Err(format!("needs publication \"{UPGRADE_OBJECT_NAME}\" on the other cluster"));
+    }
+    let sql = format!(
+        "BEGIN; CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME}_trial CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \
+         WITH (enabled = false, create_slot = false, slot_name = NONE, copy_data = false); ROLLBACK",
+        sql_literal(&link.to.subscription_conninfo(&link.database.name))
+    );
+    let tried = query_without_timeout(from, &sql).await;
+    tried
+        .map(drop)
+        .map_err(|why| format!("could not be created: {why}"))
+}

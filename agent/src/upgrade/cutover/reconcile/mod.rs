@@ -1,0 +1,237 @@
+//! The upgrade gate, which runs before every cutover and rollback.
+//!
+//! While clients are still active, it copies everything that logical replication does not to the other cluster. Each
+//! remaining difference blocks the operation unless the operator accepts it by name.
+
+mod configuration;
+mod database;
+mod inventory;
+mod large_objects;
+mod templates;
+
+pub(in crate::upgrade) use templates::MAX_TEMPLATE_BYTES;
+
+use crate::upgrade::executor::UpgradeExecutor;
+use crate::upgrade::replication::ReplicationLink;
+use crate::upgrade::primary::{Primary, query_pairs};
+use crate::upgrade::find_bin_dir;
+use crate::upgrade::replication::schema::{Database, ClientPrograms};
+use crate::upgrade::cutover::cutover_database::DatabasePair;
+use agent_core::cluster::{UPGRADE_GATE_LEVEL, Upgrade};
+use agent_postgres::Session;
+use futures::future::try_join_all;
+use inventory::Inventory;
+use std::time::{Duration, Instant};
+
+/// How long the agents get to apply a recent change of the configuration.
+const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(8);
+/// How many differences one message names.
+const MAX_DIFFERENCES_SHOWN: usize = 8;
+
+/// The parameters that limit the subscriptions of a server and are too low for `$DATABASES` more.
+pub(in crate::upgrade) const SUBSCRIBER_LIMITS: &str = "SELECT name, format('is %s, but reverse replication needs %s', setting, needed) \
+    FROM pg_catalog.pg_settings, LATERAL (SELECT $DATABASES + (name = 'max_worker_processes')::int + \
+      (SELECT count(*) FROM pg_catalog.pg_subscription WHERE subname <> 'pgctl_upgrade') AS needed) n \
+    WHERE CASE WHEN name IN ('max_logical_replication_workers', 'max_worker_processes', 'max_replication_slots', \
+      'max_active_replication_origins') THEN setting::int < needed END";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::upgrade) enum Direction {
+    Cutover,
+    Rollback,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::upgrade) struct Difference {
+    /// `KIND:OBJECT`, as `--accept` takes it.
+    name: String,
+    /// Continues a sentence that begins with the name.
+    detail: String,
+}
+
+impl Difference {
+    pub fn new(name: impl Into<String>, detail: impl Into<String>) -> Difference {
+        Difference {
+            name: name.into(),
+            detail: detail.into(),
+        }
+    }
+
+    fn in_database(self, database: &str) -> Difference {
+        Difference {
+            name: self.name.replacen(':', &format!(":{database}:"), 1),
+            ..self
+        }
+    }
+}
+
+/// Fails with the differences that the operator has not accepted.
+pub(in crate::upgrade) fn require_accepted(upgrade: &Upgrade, differences: &[Difference]) -> Result<(), String> {
+    let blocking: Vec<_> = differences
+        .iter()
+        .filter(|it| !upgrade.accepts(&it.name))
+        .collect();
+    if blocking.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "remove these differences between the clusters, or accept them with --accept NAME: {}",
+        describe(&blocking)
+    ))
+}
+
+pub(in crate::upgrade) fn describe(differences: &[&Difference]) -> String {
+    let shown = differences.iter().take(MAX_DIFFERENCES_SHOWN);
+    let mut parts: Vec<String> = shown
+        .map(|it| format!("\"{}\" {}", it.name, limits::truncate(&it.detail, 160)))
+        .collect();
+    if differences.len() > MAX_DIFFERENCES_SHOWN {
+        parts.push(format!("and {} more", differences.len() - MAX_DIFFERENCES_SHOWN));
+    }
+    parts.join("; ")
+}
+
+pub(in crate::upgrade) struct UpgradeGate<'a> {
+    pub executor: &'a UpgradeExecutor<'a>,
+    /// The primary of the cluster that serves clients.
+    pub from: &'a Primary,
+    pub to: &'a Primary,
+    pub databases: &'a [Database],
+    pub direction: Direction,
+}
+
+/// A snapshot of the objects that clients can still change between the gate and the pause.
+pub(in crate::upgrade) struct GateSnapshot {
+    globals: Inventory,
+    /// The session that read `globals`. Its catalog caches are warm, and it does not delay the replication marker.
+    session: Session,
+    /// The version of each database's large objects, in the order of the databases.
+    large_objects: Vec<String>,
+    pub remarks: Vec<String>,
+}
+
+impl UpgradeGate<'_> {
+    /// Reconciles the clusters, and fails on any difference that was not accepted. `found` lists differences that the
+    /// caller already knows.
+    pub async fn pass(&self, mut found: Vec<Difference>) -> Result<GateSnapshot, String> {
+        let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
+        // Objects need their roles first, and a role can be dropped only afterward.
+        self.apply_globals(self.read_globals(&from).await?, &to).await?;
+        let bin_dir = find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
+        let programs = ClientPrograms {
+            server: self.executor.server,
+            bin_dir: &bin_dir,
+        };
+        found.extend(self.check_templates(&programs).await?);
+        let mut large_objects = Vec::new();
+        for batch in self.databases.chunks(4) {
+            let check = |database| async move {
+                let (from, to) = (self.from, self.to);
+                database::check(&ReplicationLink { from, to, database }, self.direction).await
+            };
+            for (differences, version) in try_join_all(batch.iter().map(check)).await? {
+                found.extend(differences);
+                large_objects.push(version);
+            }
+        }
+        let limits = SUBSCRIBER_LIMITS.replace("$DATABASES", &self.databases.len().to_string());
+        let too_low = query_pairs(&from, &limits).await?.into_iter();
+        found.extend(
+            too_low.map(|(name, detail)| Difference::new(format!("reverse-replication:{name}"), detail)),
+        );
+        let configuration = self.compare_configuration(&from).await?;
+        found.extend(configuration.differences);
+        let globals = self.read_globals(&from).await?;
+        found.extend(self.apply_globals(globals.clone(), &to).await?);
+        self.require_accepted(&found)?;
+        let mut remarks = Vec::new();
+        if !found.is_empty() {
+            remarks.push(format!(
+                "differences: {}",
+                describe(&found.iter().collect::<Vec<_>>())
+            ));
+        }
+        if self.direction == Direction::Cutover && !configuration.unknown.is_empty() {
+            let names = configuration.unknown.join(", ");
+            remarks.push(format!("settings that the new version does not have: {names}"));
+        }
+        Ok(GateSnapshot {
+            globals,
+            session: from,
+            large_objects,
+            remarks,
+        })
+    }
+
+    /// While clients are paused: copies the roles, settings and large objects that have changed since [`UpgradeGate::pass`].
+    pub async fn pass_again(&self, snapshot: &GateSnapshot, pairs: &[DatabasePair]) -> Result<(), String> {
+        let mut found = Vec::new();
+        if let Some(pair) = pairs.first() {
+            let globals = self.read_globals(&snapshot.session).await?;
+            if globals != snapshot.globals {
+                found = self.apply_globals(globals, &pair.to).await?;
+            }
+        }
+        let copies = pairs
+            .iter()
+            .zip(&snapshot.large_objects)
+            .map(|(pair, copied)| async move {
+                if large_objects::version(&pair.from).await? == *copied {
+                    return Ok(Vec::new());
+                }
+                let remaining = large_objects::synchronize(&pair.from, &pair.to).await?;
+                Ok::<_, String>(
+                    remaining.into_iter()
+                        .map(|it| it.in_database(&pair.database.name))
+                        .collect(),
+                )
+            });
+        found.extend(try_join_all(copies).await?.into_iter().flatten());
+        self.require_accepted(&found)
+    }
+
+    /// While some agents are outdated, nothing can be accepted, so differences are only reported.
+    fn require_accepted(&self, found: &[Difference]) -> Result<(), String> {
+        match self.executor.state.level >= UPGRADE_GATE_LEVEL {
+            true => require_accepted(self.executor.upgrade, found),
+            false => Ok(()),
+        }
+    }
+
+    fn globals_query(&self) -> String {
+        let target = match self.direction {
+            Direction::Cutover => self.executor.upgrade.to,
+            Direction::Rollback => self.executor.server.version_num() / 10_000,
+        };
+        include_str!("globals.sql").replace("$TARGET", &target.to_string())
+    }
+
+    async fn read_globals(&self, session: &Session) -> Result<Inventory, String> {
+        Inventory::read(session, &self.globals_query()).await
+    }
+
+    async fn apply_globals(&self, mut wanted: Inventory, to: &Session) -> Result<Vec<Difference>, String> {
+        if self.direction == Direction::Rollback && self.executor.upgrade.options.is_empty() {
+            // A cutover by release 0.2.0 lost these settings, so the old cluster has the only copy.
+            wanted.tolerate(&self.read_globals(to).await?, "default:");
+        }
+        wanted.apply_to(to, &self.globals_query()).await
+    }
+
+    /// Nodes can be configured differently, so both servers must be on the same one.
+    async fn compare_configuration(&self, from: &Session) -> Result<configuration::ConfigComparison, String> {
+        let to = match self.to.on_node_of(self.from).open("postgres").await {
+            Ok(session) => session,
+            Err(_) => self.to.open("postgres").await?,
+        };
+        let begun = Instant::now();
+        loop {
+            let compared = configuration::compare(from, &to).await?;
+            if self.require_accepted(&compared.differences).is_ok() || begun.elapsed() > CONFIGURATION_TIMEOUT
+            {
+                return Ok(compared);
+            }
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+}

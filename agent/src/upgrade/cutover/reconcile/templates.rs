@@ -1,0 +1,60 @@
+//! Template databases are copied as a whole at the cutover. Replicating one would keep a session in it, and
+//! `CREATE DATABASE` fails while its template has a session.
+
+use super::database::OBJECTS;
+use super::inventory::Inventory;
+use super::{Difference, Direction, UpgradeGate};
+use crate::upgrade::primary::{query_without_timeout, query_pairs};
+use crate::upgrade::replication::schema::ClientPrograms;
+use agent_postgres::quote_name;
+
+/// The dump is held in memory.
+pub(in crate::upgrade) const MAX_TEMPLATE_BYTES: u64 = 128 << 20;
+const TEMPLATES: &str = "SELECT datname, pg_catalog.pg_database_size(oid) FROM pg_catalog.pg_database \
+                         WHERE datistemplate AND datallowconn AND datname <> 'template0'";
+
+impl UpgradeGate<'_> {
+    pub(super) async fn check_templates(&self, programs: &ClientPrograms<'_>) -> Result<Vec<Difference>, String> {
+        let mut found = Vec::new();
+        for (name, bytes) in query_pairs(&self.from.open("postgres").await?, TEMPLATES).await? {
+            let source = self.from.open(&name).await?;
+            let wanted = Inventory::read(&source, OBJECTS).await?;
+            let has_tables =
+                "SELECT 1 FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S') LIMIT 1";
+            let has_data = !query_without_timeout(&source, has_tables).await?.is_empty();
+            drop(source);
+            let differences = match self.to.open(&name).await {
+                Ok(target) => Some(wanted.differences(&Inventory::read(&target, OBJECTS).await?)),
+                Err(_) => None,
+            };
+            let why = match differences {
+                Some(differences) if differences.is_empty() && !has_data => continue,
+                // An older server cannot load a newer version's dump. A missing database is reported with the others.
+                differences if self.direction == Direction::Rollback => {
+                    found.extend(differences.into_iter().flatten().map(|it| it.in_database(&name)));
+                    continue;
+                }
+                _ if bytes.parse().is_ok_and(|bytes: u64| bytes <= MAX_TEMPLATE_BYTES) => {
+                    match self.copy_template(programs, &name).await {
+                        Ok(()) => continue,
+                        Err(why) => format!("could not be copied: {why}"),
+                    }
+                }
+                _ => "is too large to copy; set IS_TEMPLATE to false to replicate it".to_owned(),
+            };
+            found.push(Difference::new(format!("template:{name}"), why));
+        }
+        Ok(found)
+    }
+
+    async fn copy_template(&self, programs: &ClientPrograms<'_>, name: &str) -> Result<(), String> {
+        let dump = programs.dump_database(self.from, name).await?;
+        let target = self.to.open("postgres").await?;
+        let quoted = quote_name(name);
+        if query_pairs(&target, TEMPLATES).await?.contains_key(name) {
+            query_without_timeout(&target, &format!("ALTER DATABASE {quoted} IS_TEMPLATE false")).await?;
+        }
+        query_without_timeout(&target, &format!("DROP DATABASE IF EXISTS {quoted}")).await?;
+        programs.load(self.to, dump).await
+    }
+}

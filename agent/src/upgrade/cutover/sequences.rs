@@ -1,0 +1,116 @@
+//! Copies the values of sequences, which logical replication ignores. Time and memory are linear in their number.
+
+use crate::upgrade::primary::{query_without_timeout, query_pairs};
+use agent_postgres::{Session, sql_literal};
+use futures::future::try_join_all;
+
+/// Each sequence stays locked until its transaction ends, and the lock table is small.
+const BATCH_SIZE: usize = 500;
+
+const LIST_SQL: &str = "SELECT c.oid, format('%I.%I', n.nspname, c.relname) \
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' AND n.nspname NOT IN ('pgctl', 'pgctl_upgrade') \
+    AND (NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e') \
+    OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension))";
+const UNREADABLE: &str = "could not read the value of a sequence";
+
+struct Sequence {
+    /// The OID on the source.
+    oid: String,
+    name: String,
+    /// The value that was last copied to the target.
+    copied: Option<Value>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Value {
+    last: i64,
+    is_called: bool,
+}
+
+#[derive(Default)]
+pub(in crate::upgrade) struct Sequences(Vec<Sequence>);
+
+impl Sequences {
+    /// Copies every value, so that only those that change afterward are written while clients wait.
+    pub async fn prepare(from: &Session, to: &Session) -> Result<Sequences, String> {
+        let listed = query_pairs(from, LIST_SQL).await?.into_iter();
+        let mut all: Vec<_> = listed
+            .map(|(oid, name)| Sequence {
+                oid,
+                name,
+                copied: None,
+            })
+            .collect();
+        for batch in all.chunks_mut(BATCH_SIZE) {
+            let values = copy(batch, from, to).await?;
+            for (sequence, value) in batch.iter_mut().zip(values) {
+                sequence.copied = Some(value);
+            }
+        }
+        Ok(Sequences(all))
+    }
+
+    pub async fn copy_changes(&self, from: &Session, to: &Session) -> Result<(), String> {
+        let batches = self.0.chunks(BATCH_SIZE).map(|batch| copy(batch, from, to));
+        try_join_all(batches).await.map(drop)
+    }
+}
+
+async fn copy(batch: &[Sequence], from: &Session, to: &Session) -> Result<Vec<Value>, String> {
+    let values = read(batch, from).await?;
+    let changed = batch
+        .iter()
+        .zip(&values)
+        .filter(|(it, value)| it.copied != Some(**value));
+    let rows: Vec<String> = changed
+        .map(|(it, value)| {
+            format!(
+                "({}, '{}'::int8, {})",
+                sql_literal(&it.name),
+                value.last,
+                value.is_called
+            )
+        })
+        .collect();
+    if !rows.is_empty() {
+        let rows = rows.join(",");
+        let sql =
+            format!("SELECT count(pg_catalog.setval(n::regclass, v, c)) FROM (VALUES {rows}) t (n, v, c)");
+        query_without_timeout(to, &sql).await?;
+    }
+    Ok(values)
+}
+
+async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> {
+    let oids: Vec<&str> = batch.iter().map(|it| it.oid.as_str()).collect();
+    let sql = format!(
+        "SELECT pg_catalog.pg_sequence_last_value(id) FROM unnest('{{{}}}'::oid[]) WITH ORDINALITY s (id, n) ORDER BY n",
+        oids.join(",")
+    );
+    let called: Vec<Option<String>> = query_without_timeout(from, &sql).await?.into_iter().flatten().collect();
+    if called.len() != batch.len() {
+        return Err(UNREADABLE.to_owned());
+    }
+    // `pg_sequence_last_value` returns NULL after `RESTART` or `setval(..., false)`, although the sequence has a value.
+    let unused = batch.iter().zip(&called).filter(|(_, last)| last.is_none());
+    let statements: Vec<String> = unused
+        .map(|(it, _)| format!("SELECT last_value, is_called FROM {}", it.name))
+        .collect();
+    let mut unused = match statements.is_empty() {
+        true => Vec::new().into_iter(),
+        false => query_without_timeout(from, &statements.join(";")).await?.into_iter(),
+    };
+    let value = |last: Option<String>| {
+        let [last, is_called] = match last {
+            Some(last) => [Some(last), Some("t".to_owned())],
+            None => <[_; 2]>::try_from(unused.next()?).ok()?,
+        };
+        Some(Value {
+            last: last?.parse().ok()?,
+            is_called: is_called? == "t",
+        })
+    };
+    let values: Option<Vec<Value>> = called.into_iter().map(value).collect();
+    values.ok_or_else(|| UNREADABLE.to_owned())
+}

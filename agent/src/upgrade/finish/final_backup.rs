@@ -1,0 +1,150 @@
+//! Backs up the new cluster and verifies the backup before `finish` makes a rollback impossible. Afterward, hands the old
+//! version's backups over to the new cluster's retention.
+
+use crate::upgrade::executor::UpgradeExecutor;
+use crate::upgrade::primary::{connect, fetch_new_cluster};
+use agent_core::cluster::{NO_BACKUP, UpgradeRequest};
+use proto::archive::CreateBackupRequest;
+use proto::archive::archive_client::ArchiveClient;
+use repository::{IncarnationKey, Repository, RepositoryConfig, foreign_owner, readable_backups, supersede, verify};
+use std::time::Duration;
+
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl UpgradeExecutor<'_> {
+    /// Returns whether the upgrade may finish. If not, the request was dropped with a reason, or replaced by another
+    /// one.
+    pub(in crate::upgrade) async fn back_up_before_finish(&self) -> bool {
+        if !self.upgrade.options.backs_up || self.upgrade.accepts(NO_BACKUP) {
+            return true;
+        }
+        let mut states = self.upgrades.consensus.watch();
+        let superseded = states.wait_for(|state| {
+            let upgrade = state.upgrade.as_ref();
+            upgrade.is_none_or(|it| it.order != Some(UpgradeRequest::Finish) || it.accepts(NO_BACKUP))
+        });
+        let why = tokio::select! {
+            result = self.back_up() => match result {
+                Ok(()) => return true,
+                Err(why) => why,
+            },
+            () = async { drop(superseded.await) } => return false,
+        };
+        let text = format!(
+            "could not back up the new cluster: {why}; to finish without a backup, add --accept {NO_BACKUP}"
+        );
+        self.set_status(&text, true, None).await;
+        false
+    }
+
+    /// Hands the old version's backups over to the new cluster's retention. They can expire from then on, so rollback
+    /// must already be impossible.
+    pub(in crate::upgrade) async fn record_succession(&self) -> Result<(), String> {
+        let repositories = self.upgrades.file.config.repositories.clone();
+        let Some(system_id) = self.state.system_id.filter(|_| !repositories.is_empty()) else {
+            return Ok(());
+        };
+        let old = IncarnationKey::new(&self.upgrades.file.config.cluster.name, system_id);
+        let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+        let new = IncarnationKey::from_parts(&cluster.name, &cluster.system_id);
+        let now_ms = agent_ports::wall_time::stamp().0.cast_signed();
+        let cluster_ids = [self.state.cluster_id.clone()];
+        let work = run_on_new_thread(async move {
+            let mut result = Ok(());
+            for config in &repositories {
+                let record = async {
+                    let repository = Repository::open(config).await?;
+                    // A clone must not subject the backups of its source to its own retention policy.
+                    match foreign_owner(&repository, &old, &cluster_ids).await? {
+                        None => supersede(&repository, &old, &new, now_ms).await,
+                        Some(_) => Ok(()),
+                    }
+                };
+                result = record.await.map_err(|error| error.to_string()).and(result);
+            }
+            result
+        });
+        let recorded = tokio::time::timeout(RECORD_TIMEOUT, work).await;
+        recorded.map_err(|_| "a repository did not answer".to_owned())?
+    }
+
+    async fn back_up(&self) -> Result<(), String> {
+        let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+        let primary = cluster.members.iter().find(|member| member.holder);
+        let primary = primary.ok_or("the new cluster has no primary")?;
+        let repositories = self.upgrades.file.config.repositories.clone();
+        let incarnation = IncarnationKey::from_parts(&cluster.name, &cluster.system_id);
+        // The same ID after a restart of this agent, so that the backup is not repeated.
+        let id = format!("upgrade-{}", self.upgrade.phase_since.0);
+        if verify_backup(repositories.clone(), incarnation.clone(), id.clone())
+            .await
+            .is_ok()
+        {
+            return Ok(());
+        }
+        self.set_status("taking a backup of the new cluster", false, None).await;
+        let request = CreateBackupRequest {
+            id: id.clone(),
+            ..CreateBackupRequest::default()
+        };
+        let mut client = ArchiveClient::new(connect(self.upgrades, &primary.peer).await?);
+        let failed = |status: tonic::Status| status.message().to_owned();
+        let mut stream = client.create_backup(request).await.map_err(failed)?.into_inner();
+        while let Some(progress) = stream.message().await.map_err(failed)? {
+            if progress.outcome.is_some_and(|outcome| !outcome.succeeded) {
+                return Err(progress.message);
+            }
+        }
+        self.set_status("verifying the backup of the new cluster", false, None)
+            .await;
+        verify_backup(repositories, incarnation, id).await
+    }
+}
+
+/// Reads the backup and its WAL from every repository.
+async fn verify_backup(repositories: Vec<RepositoryConfig>, incarnation: IncarnationKey, id: String) -> Result<(), String> {
+    let work = async move {
+        for config in &repositories {
+            let failed = |error: repository::Error| error.to_string();
+            let repository = Repository::open(config).await.map_err(failed)?;
+            let (backups, _) = readable_backups(&repository, &incarnation).await.map_err(failed)?;
+            let backup = backups.iter().find(|backup| backup.id.ends_with(&id));
+            let backup =
+                backup.ok_or_else(|| format!("the backup is missing in repository \"{}\"", config.name))?;
+            let verified = verify(&repository, &incarnation, None, Some(&backup.id), |_, _| {}).await;
+            if let Some(finding) = verified.map_err(failed)?.findings.first() {
+                return Err(format!(
+                    "\"{}\" failed verification: {}",
+                    finding.key, finding.why
+                ));
+            }
+        }
+        Ok(())
+    };
+    run_on_new_thread(work).await
+}
+
+/// Runs `work` on a thread that the lease does not depend on.
+async fn run_on_new_thread(
+    work: impl Future<Output = Result<(), String>> + Send + 'static,
+) -> Result<(), String> {
+    let (mut sender, receiver) = tokio::sync::oneshot::channel();
+    let thread = std::thread::Builder::new()
+        .name("upgrade-backup".to_owned())
+        .spawn(move || {
+            let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => runtime.block_on(async {
+                    tokio::select! {
+                        result = work => result,
+                        () = sender.closed() => Ok(()),
+                    }
+                }),
+                Err(error) => Err(error.to_string()),
+            };
+            drop(sender.send(result));
+        });
+    thread.map_err(|error| error.to_string())?;
+    receiver
+        .await
+        .map_err(|_| "access to the repositories was interrupted".to_owned())?
+}

@@ -1,0 +1,298 @@
+//! Keeps the old PostgreSQL and HTTP ports working after a cutover, by redirecting them to the new cluster on each node.
+//!
+//! The old agent derives the redirects from the state that decides which cluster serves. A new agent that outlives it keeps
+//! them. The old servers still need each other, so a third port bypasses the redirect. See `docs/safety.md`, "Port forwarding".
+
+use crate::upgrade::executor::UpgradeExecutor;
+use crate::upgrade::cutover::reconcile::Difference;
+use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, subscription_column};
+use crate::upgrade::new_cluster::node_file::NodeFile;
+use crate::upgrade::primary::{Primary, query_without_timeout, query_pairs};
+use crate::upgrade::replication::schema::Database;
+use agent_core::cluster::{ClusterState, UPGRADE_GATE_LEVEL, Upgrade, UpgradePhase, UpgradeUpdate};
+use agent_fencing::kernel_lease::{Redirect, Redirects};
+use agent_ports::Consensus;
+use agent_postgres::{UPGRADE_SLOT_PREFIX, sql_literal};
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// How often a table that a firewall reload has removed is restored.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The addresses on which this node listens.
+struct Ports<'a> {
+    postgres: Option<SocketAddr>,
+    http: SocketAddr,
+    /// The distances to the ports of earlier clusters.
+    offsets: &'a [u16],
+}
+
+impl Ports<'_> {
+    /// Builds redirects from each port minus each of `offsets`, to that port plus `up`.
+    fn redirects(&self, offsets: &[u16], up: u16) -> Vec<Redirect> {
+        let redirect = |address: SocketAddr, down: u16| {
+            Some(Redirect {
+                from: SocketAddr::new(address.ip(), address.port().checked_sub(down)?),
+                to: address.port().checked_add(up)?,
+            })
+        };
+        let address = self.postgres.into_iter().chain([self.http]);
+        address.flat_map(|address| offsets.iter().filter_map(move |down| redirect(address, *down)))
+            .collect()
+    }
+
+    /// Returns the redirects to this cluster from the ports of the clusters that it replaced.
+    fn inherited(&self, state: &ClusterState) -> Vec<Redirect> {
+        let is_wanted = state.predecessor.as_ref().is_some_and(|it| it.forwards_ports);
+        match is_wanted && state.clients.refused.is_none() {
+            true => self.redirects(self.offsets, 0),
+            false => Vec::new(),
+        }
+    }
+
+    /// Returns the redirects to the new cluster of an upgrade, while that cluster serves clients.
+    fn to_new_cluster(&self, upgrade: &Upgrade) -> Vec<Redirect> {
+        match upgrade.forwards_ports && upgrade.new_cluster_admission().refused.is_none() {
+            true => self.redirects(&[&[0], self.offsets].concat(), upgrade.port_offset),
+            false => Vec::new(),
+        }
+    }
+
+    fn bypass(&self, upgrade: &Upgrade) -> Option<Redirect> {
+        let address = self.postgres?;
+        Some(Redirect {
+            from: SocketAddr::new(address.ip(), upgrade.bypass_port(address.port())?),
+            to: address.port(),
+        })
+    }
+}
+
+/// An nf_tables table, and the redirects that it is known to contain.
+struct RedirectTable {
+    state_dir: PathBuf,
+    installed: Option<Vec<Redirect>>,
+}
+
+impl RedirectTable {
+    fn new(state_dir: PathBuf) -> RedirectTable {
+        RedirectTable {
+            state_dir,
+            installed: None,
+        }
+    }
+
+    async fn set(&mut self, wanted: Vec<Redirect>) -> Result<(), String> {
+        let is_current = self.installed.take().as_ref() == Some(&wanted);
+        let table = Redirects::for_agent(&self.state_dir);
+        self.installed = Some(if is_current && wanted.is_empty() {
+            wanted
+        } else {
+            let install = move || match is_current && table.table_exists() {
+                true => Ok(wanted),
+                false => table.set(&wanted).map(|()| wanted),
+            };
+            let result = tokio::task::spawn_blocking(install).await;
+            result
+                .map_err(|it| it.to_string())?
+                .map_err(|it| it.to_string())?
+        });
+        Ok(())
+    }
+}
+
+/// Maintains this node's redirects until `stop`. They stay in the kernel afterward, like the server.
+pub async fn forward_ports(
+    file: NodeFile,
+    consensus: Arc<dyn Consensus>,
+    report: impl Fn(Option<String>),
+    mut stop: watch::Receiver<bool>,
+) {
+    let config = &file.config;
+    let ports = Ports {
+        postgres: config.postgres.as_ref().map(|postgres| postgres.listen),
+        http: config.http.listen,
+        offsets: &config.cluster.forward_port_offsets,
+    };
+    let mut own_table = RedirectTable::new(config.node.state_dir.clone());
+    // This table is named after the new agent's state directory, because that agent takes it over.
+    let mut successor_table: Option<RedirectTable> = None;
+    let mut states = consensus.watch();
+    loop {
+        let state = states.borrow_and_update().clone();
+        let mut result = own_table.set(ports.inherited(&state)).await;
+        let upgrade = state
+            .upgrade
+            .as_ref()
+            .filter(|it| it.phase != UpgradePhase::Aborting);
+        let state_dir = upgrade.map(|upgrade| file.paths(upgrade.to).state_dir);
+        if let Some(mut table) = successor_table.take_if(|it| Some(&it.state_dir) != state_dir.as_ref()) {
+            result = result.and(table.set(Vec::new()).await);
+        }
+        if let Some((upgrade, state_dir)) = upgrade.zip(state_dir) {
+            // The bypass must not take the connections of another program. The cutover then finds that it is missing.
+            let bypass = ports
+                .bypass(upgrade)
+                .filter(|it| TcpListener::bind(it.from).is_ok());
+            let wanted = bypass.into_iter().chain(ports.to_new_cluster(upgrade)).collect();
+            let set = successor_table
+                .get_or_insert_with(|| RedirectTable::new(state_dir))
+                .set(wanted)
+                .await;
+            result = result.and(if upgrade.forwards_ports { set } else { Ok(()) });
+        }
+        report(
+            result
+                .err()
+                .map(|error| format!("could not forward the old cluster's ports: {error}")),
+        );
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(CHECK_INTERVAL), if upgrade.is_some() || !ports.offsets.is_empty() => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+    }
+}
+
+async fn is_reachable(host: &str, port: Option<u16>) -> bool {
+    let Some(port) = port else { return false };
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect((host, port))).await;
+    matches!(connected, Ok(Ok(_)))
+}
+
+impl UpgradeExecutor<'_> {
+    /// Decides and records whether the coming cutover forwards the ports. Returns the reasons against it.
+    pub(in crate::upgrade) async fn decide_on_forwarding(&self) -> Result<(bool, Vec<Difference>), String> {
+        if self.state.level < UPGRADE_GATE_LEVEL {
+            return Ok((false, Vec::new()));
+        }
+        let unreachable = self.test_bypass().await?;
+        let consumers = self.consumers_with_positions().await?;
+        // An upgrade that replaces the cluster ends on the old ports in any case, so its consumers must be accepted.
+        let forwards = unreachable.is_empty() && (consumers.is_empty() || self.upgrade.options.replaces);
+        if forwards != self.upgrade.forwards_ports {
+            self.update(UpgradeUpdate::ForwardPorts(forwards)).await?;
+        }
+        Ok((forwards, [unreachable, consumers].concat()))
+    }
+
+    async fn test_bypass(&self) -> Result<Vec<Difference>, String> {
+        let mut found = Vec::new();
+        for (_, member) in self.state.data_members() {
+            let Some((host, port)) = member.server() else {
+                continue;
+            };
+            let bypass = self.upgrade.bypass_port(port);
+            let works = match self.upgrade.transfer {
+                None => self
+                    .old_primary()?
+                    .through_bypass(self.upgrade)
+                    .on_node(&member.name)
+                    .open("postgres")
+                    .await
+                    .is_ok(),
+                Some(_) => is_reachable(host, bypass).await,
+            };
+            // A server that is down proves nothing.
+            if !works && is_reachable(host, Some(port)).await {
+                let detail = format!(
+                    "needs port {} to be unused and open, and NAT support in nf_tables",
+                    u32::from(port) + 2 * u32::from(self.upgrade.port_offset)
+                );
+                found.push(Difference::new(
+                    format!("port-forwarding:{}", member.name),
+                    detail,
+                ));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Finds the `pgoutput` consumers. Through a forwarded port, they would resume at an LSN of the old cluster and
+    /// silently skip changes.
+    async fn consumers_with_positions(&self) -> Result<Vec<Difference>, String> {
+        let sql = format!(
+            "SELECT slot_name FROM pg_replication_slots WHERE plugin = 'pgoutput' AND NOT temporary \
+             AND NOT starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}')"
+        );
+        let rows = self.local_session().await?.rows(&sql).await;
+        let slots = rows
+            .map_err(|error| error.message)?
+            .into_iter()
+            .flatten()
+            .flatten();
+        let detail = "has a consumer that must be stopped now, and its position reset after the cutover";
+        Ok(slots
+            .map(|slot| Difference::new(format!("logical-slot:{slot}"), detail))
+            .collect())
+    }
+}
+
+/// Points the new cluster's subscriptions at `old`. Through a forwarded port, one would subscribe to its own cluster.
+pub(in crate::upgrade) async fn route_subscriptions(
+    old: &Primary,
+    new: &Primary,
+    databases: &[Database],
+) -> Result<(), String> {
+    let sql = format!(
+        "SELECT datname, subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid WHERE subname = '{UPGRADE_OBJECT_NAME}'"
+    );
+    let present = query_pairs(&new.open("postgres").await?, &sql).await?;
+    for database in databases {
+        let wanted = old.subscription_conninfo(&database.name);
+        if present.get(&database.name) != Some(&wanted) {
+            let session = new.open(&database.name).await?;
+            if subscription_column(&session, "subname").await?.is_some() {
+                query_without_timeout(
+                    &session,
+                    &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {}", sql_literal(&wanted)),
+                )
+                .await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::cluster::Predecessor;
+
+    #[test]
+    fn earlier_ports_redirect_to_the_serving_cluster() {
+        let ports = Ports {
+            postgres: Some(SocketAddr::from(([10, 0, 0, 1], 5433))),
+            http: SocketAddr::from(([10, 0, 0, 1], 8009)),
+            offsets: &[1],
+        };
+        let pairs = |all: Vec<Redirect>| all.iter().map(|it| (it.from.port(), it.to)).collect::<Vec<_>>();
+        let mut state = ClusterState {
+            predecessor: Some(Predecessor {
+                forwards_ports: true,
+                ..Predecessor::default()
+            }),
+            ..ClusterState::default()
+        };
+        assert_eq!(pairs(ports.inherited(&state)), [(5432, 5433), (8008, 8009)]);
+
+        let upgrade = serde_json::json!({
+            "id": "u", "to": 18, "port_offset": 1, "password": "", "phase": "switched", "since": 0, "phase_since": 0,
+            "paused": false, "new_turn": 1, "forwards_ports": true,
+        });
+        let mut upgrade: Upgrade = serde_json::from_value(upgrade).expect("an upgrade");
+        state.clients.refused = Some("replaced".to_owned());
+        assert_eq!(ports.inherited(&state), []);
+        let to_new_cluster = [(5433, 5434), (5432, 5434), (8009, 8010), (8008, 8010)];
+        assert_eq!(pairs(ports.to_new_cluster(&upgrade)), to_new_cluster);
+        upgrade.phase = UpgradePhase::RollingBack;
+        assert_eq!(ports.to_new_cluster(&upgrade), []);
+        assert_eq!(
+            pairs(ports.bypass(&upgrade).into_iter().collect()),
+            [(5435, 5433)]
+        );
+    }
+}

@@ -1,0 +1,105 @@
+//! Sends the old cluster's replicated state to the new cluster, and copies the new cluster's changes back for a
+//! rollback.
+
+use crate::upgrade::Upgrades;
+use crate::upgrade::executor::UpgradeExecutor;
+use crate::upgrade::new_cluster::node_file::with_port_offset;
+use crate::upgrade::primary::{Primary, connect};
+use agent_core::cluster::{Inheritance, Predecessor, UPGRADE_GATE_LEVEL, UpgradePhase, UpgradeUpdate};
+use proto::upgrade::InheritRequest;
+use proto::upgrade::clients_client::ClientsClient;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const INHERIT_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Upgrades {
+    /// Sends state changes to the new agent on this node. Every agent does this, so that they arrive in every phase,
+    /// even without a primary.
+    pub async fn forward_state(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        let mut states = self.consensus.watch();
+        let mut sent = None;
+        loop {
+            let state = states.borrow_and_update().clone();
+            let upgrade = state
+                .upgrade
+                .as_ref()
+                .filter(|it| it.phase != UpgradePhase::Aborting);
+            let mut failed = false;
+            if let Some((upgrade, predecessor)) = upgrade.zip(state.as_predecessor()) {
+                let content = Predecessor {
+                    sequence: 0,
+                    ..predecessor.clone()
+                };
+                let content = Some((upgrade.id.clone(), content));
+                let agent = with_port_offset(&self.file.config.peer.advertise.to_string(), upgrade.port_offset);
+                if let (true, Ok(agent)) = (sent != content, agent) {
+                    let result = tokio::select! {
+                        result = self.send_state(&agent, &predecessor) => result,
+                        _ = stop.wait_for(|stop| *stop) => return,
+                    };
+                    failed = result.is_err();
+                    sent = content.filter(|_| !failed);
+                }
+            }
+            tokio::select! {
+                changed = states.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(RETRY_INTERVAL), if failed => {}
+                _ = stop.wait_for(|stop| *stop) => return,
+            }
+        }
+    }
+
+    /// Sends `state` to `agent`. Returns the new cluster's state as inherited, and as it is now.
+    async fn send_state(
+        &self,
+        agent: &str,
+        state: &Predecessor,
+    ) -> Result<(Inheritance, Inheritance), String> {
+        let request = InheritRequest {
+            predecessor: serde_json::to_string(state).map_err(|error| error.to_string())?,
+        };
+        let mut client = ClientsClient::new(connect(self, agent).await?);
+        let failed = |why: &str| format!("could not copy the cluster's settings to agent {agent}: {why}");
+        let reply = tokio::time::timeout(INHERIT_TIMEOUT, client.inherit(request)).await;
+        let reply = reply.map_err(|_| failed("timed out"))?;
+        let reply = reply.map_err(|status| failed(status.message()))?.into_inner();
+        let read = |json: &str| serde_json::from_str(json).map_err(|_| failed("invalid reply"));
+        Ok((read(&reply.inherited)?, read(&reply.current)?))
+    }
+}
+
+impl UpgradeExecutor<'_> {
+    /// Returns once the new cluster has committed the newest state of this one.
+    pub(in crate::upgrade) async fn confirm_inheritance(
+        &self,
+        agent: &str,
+    ) -> Result<Option<(Inheritance, Inheritance)>, String> {
+        match self.upgrades.consensus.state().as_predecessor() {
+            Some(state) => self.upgrades.send_state(agent, &state).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Adopts the changes that operators have made directly on the new cluster.
+    pub(in crate::upgrade) async fn adopt_changes(&self, new: &Primary) -> Result<(), String> {
+        match self.confirm_inheritance(&new.agent).await? {
+            Some((inherited, current)) if inherited != current => {
+                self.update(UpgradeUpdate::Adopt(Box::new(inherited), Box::new(current)))
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(in crate::upgrade) async fn update(&self, update: UpgradeUpdate) -> Result<(), String> {
+        // Older agents could not apply the entry.
+        if self.state.level < UPGRADE_GATE_LEVEL {
+            return Ok(());
+        }
+        let updated = self.upgrades.update(&self.upgrade.id, update).await;
+        updated.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,6 @@
+//! Runs the new cluster's agent on each node, and gives it the old cluster's state and ports.
+
+pub(super) mod forwarding;
+pub(super) mod inheritance;
+pub(super) mod new_agent;
+pub(super) mod node_file;

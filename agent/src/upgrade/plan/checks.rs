@@ -1,0 +1,261 @@
+//! The read-only checks of `pgctl upgrade plan`, which find blockers while the server keeps serving.
+
+use crate::upgrade::plan::capacity::{self, Parameters, ClusterScale};
+use crate::upgrade::plan::check_queries::{CHECKS, Check, CheckScope, applies};
+use crate::upgrade::cutover::reconcile::MAX_TEMPLATE_BYTES;
+use crate::upgrade::{find_bin_dir, plan::disk_space};
+use agent_core::cluster::{ClusterState, TransferMode, UPGRADE_LEVEL};
+use agent_core::view::{ClusterView, WatchdogState};
+use agent_ports::{SchemaServer, SqlRole, SqlSession};
+use agent_postgres::Instance;
+use proto::upgrade::{Check as Found, PlanReply};
+use std::path::Path;
+
+/// The maximum number of findings reported for one check.
+const MAX_FINDINGS: usize = 20;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::upgrade) enum Severity {
+    Warn,
+    Block,
+}
+
+/// Runs the checks against the local server, and computes the new cluster's parameters.
+pub(in crate::upgrade) async fn plan(
+    server: &Instance,
+    state: &ClusterState,
+    to: u32,
+    bin_dir: Option<&str>,
+    transfer: Option<TransferMode>,
+    copies_files: bool,
+    view: &ClusterView,
+) -> Result<PlanReply, String> {
+    let cluster = open(server, "postgres").await?;
+    let mut results = vec![
+        check_new_version(server, to, bin_dir).await,
+        check_agents(state),
+        check_watchdog(state, view),
+    ];
+    let databases = "SELECT datname, pg_database_size(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
+    let databases = cluster.rows(databases).await.map_err(|error| error.message)?;
+    let mut bytes = 0;
+    let mut names: Vec<String> = Vec::new();
+    for row in databases {
+        if let [Some(name), Some(size)] = row.as_slice() {
+            bytes += size.parse::<u64>().unwrap_or_default();
+            names.push(name.clone());
+        }
+    }
+    if let Ok(new_bin_dir) = find_bin_dir(bin_dir, to).await {
+        results.push(check_extensions(server, &new_bin_dir, to, &names).await?);
+    }
+    let tablespaces = "SELECT coalesce(sum(pg_tablespace_size(oid)), 0) FROM pg_tablespace WHERE pg_tablespace_location(oid) <> ''";
+    let tablespaces = query_column(cluster.as_ref(), tablespaces).await?;
+    let tablespaces: u64 = tablespaces
+        .first()
+        .and_then(|bytes| bytes.parse().ok())
+        .ok_or("could not read the size of the tablespaces")?;
+    let in_data_dir = bytes.saturating_sub(tablespaces);
+    results.push(check_result(
+        "room",
+        "every data node has disk space for both clusters",
+        Severity::Warn,
+        disk_space::check_space(state, view, in_data_dir, transfer),
+        "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.",
+    ));
+    let is_applicable = |check: &&Check| applies(check.id, transfer.is_none(), state.level);
+    let mut checks: Vec<(&Check, Vec<String>)> =
+        CHECKS.iter().filter(is_applicable).map(|it| (it, Vec::new())).collect();
+    let query = |check: &Check| {
+        let sql = check.sql.replace("$TO", &to.to_string());
+        sql.replace("$MAX_TEMPLATE_BYTES", &MAX_TEMPLATE_BYTES.to_string())
+    };
+    for (check, findings) in checks.iter_mut().filter(|(it, _)| it.scope == CheckScope::Cluster) {
+        *findings = query_column(cluster.as_ref(), &query(check)).await?;
+    }
+    let mut scale = ClusterScale {
+        databases: names.len() as u64,
+        bytes,
+        ..ClusterScale::default()
+    };
+    for name in &names {
+        let session = open(server, name).await?;
+        for (check, findings) in checks.iter_mut().filter(|(it, _)| it.scope == CheckScope::Database) {
+            let found = query_column(session.as_ref(), &query(check)).await?;
+            findings.extend(found.into_iter().map(|line| format!("{name}: {line}")));
+        }
+        for (max_count, kinds) in [
+            (&mut scale.tables, "IN ('r', 'p')"),
+            (&mut scale.relations, "IS NOT NULL"),
+        ] {
+            let sql = format!("SELECT count(*) FROM pg_class WHERE oid >= 16384 AND relkind {kinds}");
+            let count = query_column(session.as_ref(), &sql)
+                .await?
+                .first()
+                .and_then(|it| it.parse().ok());
+            *max_count = count
+                .ok_or("could not count the tables")
+                .map(|count: u64| count.max(*max_count))?;
+        }
+    }
+    for (check, findings) in checks {
+        let verdict = match copies_files && check.id == "subscriptions" {
+            // A file copy would include the subscriptions, which would then run in both clusters.
+            true => Severity::Block,
+            false => check.verdict,
+        };
+        results.push(check_result(check.id, check.title, verdict, findings, check.hint));
+    }
+    let mut reply = PlanReply {
+        bytes,
+        ..PlanReply::default()
+    };
+    if transfer.is_none() {
+        let parameters = Parameters::read(cluster.as_ref()).await?;
+        results.extend(capacity::checks(cluster.as_ref(), &parameters, scale, copies_files).await?);
+        reply.parameters = parameters.for_new_servers(scale, to)?.into_iter().collect();
+        let initdb_options = server.matching_initdb_options(to).await;
+        reply.initdb_options = initdb_options.map_err(|error| error.to_string())?;
+        // Copying rows is the opportunity to get data checksums.
+        reply
+            .initdb_options
+            .retain(|option| !option.ends_with("data-checksums"));
+    }
+    reply.checks = results;
+    Ok(reply)
+}
+
+async fn open(server: &Instance, database: &str) -> Result<Box<dyn SqlSession>, String> {
+    let session = server
+        .open(database, SqlRole::Agent, &["statement_timeout=30000"])
+        .await;
+    session.map_err(|error| error.message)
+}
+
+async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>, String> {
+    let rows = session.rows(sql).await.map_err(|error| error.message)?;
+    Ok(rows
+        .into_iter()
+        .filter_map(|row| row.into_iter().next()?)
+        .collect())
+}
+
+pub(in crate::upgrade) fn check_result(id: &str, title: &str, verdict: Severity, mut found: Vec<String>, hint: &str) -> Found {
+    let verdict = match verdict {
+        _ if found.is_empty() => "pass",
+        Severity::Warn => "warn",
+        Severity::Block => "block",
+    };
+    if found.len() > MAX_FINDINGS {
+        let more = found.len() - MAX_FINDINGS;
+        found.truncate(MAX_FINDINGS);
+        found.push(format!("and {more} more"));
+    }
+    Found {
+        id: id.to_owned(),
+        verdict: verdict.to_owned(),
+        title: title.to_owned(),
+        next: if found.is_empty() {
+            String::new()
+        } else {
+            hint.to_owned()
+        },
+        found,
+        ..Default::default()
+    }
+}
+
+async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
+    let current_major = server.version_num() / 10_000;
+    let mut found = Vec::new();
+    if to <= current_major {
+        found.push(format!(
+            "the cluster runs version {current_major}, and version {to} is not newer"
+        ));
+    } else if !agent_postgres::SUPPORTED_MAJORS.contains(&to) {
+        found.push(format!("this agent does not support PostgreSQL {to}"));
+    } else if let Err(why) = find_bin_dir(bin_dir, to).await {
+        found.push(why);
+    }
+    let hint = "Install the new version's server packages on every node, or specify the directory of the binaries with --bin-dir.";
+    check_result(
+        "new-version",
+        "the new PostgreSQL binaries are installed",
+        Severity::Block,
+        found,
+        hint,
+    )
+}
+
+/// Checks that the new version has the extensions that are in use.
+async fn check_extensions(
+    server: &Instance,
+    new_bin_dir: &Path,
+    to: u32,
+    databases: &[String],
+) -> Result<Found, String> {
+    let (id, title) = ("extensions", "the new version has the extensions that are in use");
+    let available = match server.installed_extensions(new_bin_dir).await {
+        Ok(available) => available,
+        Err(error) => {
+            let hint = "Check manually that the extension packages are installed for the new version.";
+            return Ok(check_result(id, title, Severity::Warn, vec![error.to_string()], hint));
+        }
+    };
+    let mut found = Vec::new();
+    for database in databases {
+        let session = open(server, database).await?;
+        let used = query_column(
+            session.as_ref(),
+            "SELECT extname FROM pg_extension ORDER BY extname",
+        )
+        .await?;
+        let missing = used.into_iter().filter(|name| !available.contains(name));
+        found.extend(missing.map(|name| format!("{database}: {name}")));
+    }
+    let hint = format!(
+        "Install the extension packages for version {to} on every node, or remove unused extensions with DROP EXTENSION."
+    );
+    Ok(check_result(id, title, Severity::Block, found, &hint))
+}
+
+fn check_agents(state: &ClusterState) -> Found {
+    let found =
+        (state.level < UPGRADE_LEVEL).then(|| format!("the cluster is at feature level {}", state.level));
+    let hint = "Update the agents that `pgctl status` lists as outdated.";
+    check_result(
+        "agents",
+        "every agent supports major upgrades",
+        Severity::Block,
+        found.into_iter().collect(),
+        hint,
+    )
+}
+
+pub(in crate::upgrade) fn check_unused_paths(paths: &crate::upgrade::new_cluster::node_file::UpgradePaths) -> Found {
+    let hint = "Move these files away, on every node. An aborted upgrade would delete them.";
+    check_result(
+        "data-directory",
+        "the new data directory is unused",
+        Severity::Block,
+        paths.foreign_files(),
+        hint,
+    )
+}
+
+/// Only one agent can hold a node's watchdog device.
+fn check_watchdog(state: &ClusterState, view: &ClusterView) -> Found {
+    let nodes = view.reports.values().filter_map(|(_, report)| {
+        let watchdog_report = report.watchdog.as_ref()?;
+        (watchdog_report.required || watchdog_report.state != WatchdogState::Absent).then(|| state.name_of(report.node))
+    });
+    let hint = "Between cutover and finish, the new primary is fenced by its lease, its guard and STONITH, but not by \
+                the watchdog of these nodes. Keep that period short.";
+    check_result(
+        "watchdog",
+        "the new cluster has every fencing layer",
+        Severity::Warn,
+        nodes.collect(),
+        hint,
+    )
+}

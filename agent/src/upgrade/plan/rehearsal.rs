@@ -1,0 +1,57 @@
+//! Implements `pgctl upgrade plan --rehearse`, which loads the configuration and schema into a temporary server of the
+//! new version.
+
+use crate::upgrade::plan::checks::{Severity, check_result};
+use crate::upgrade::{Upgrades, find_bin_dir};
+use agent_core::cluster::TransferMode;
+use agent_core::redact;
+use agent_postgres::Successor;
+use proto::upgrade::Check;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Rehearsals share one directory.
+static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+impl Upgrades {
+    pub(in crate::upgrade) async fn rehearse(
+        self: Arc<Self>,
+        to: u32,
+        bin_dir: Option<String>,
+        minimums: BTreeMap<String, u64>,
+    ) -> Check {
+        // Use a separate task, so that the temporary server is removed even if the client disconnects.
+        let task = tokio::spawn(async move {
+            let _rehearsal_guard = ONE_AT_A_TIME.lock().await;
+            let paths = self.file.paths(to);
+            let (server, data_dir) = self
+                .server
+                .as_ref()
+                .zip(paths.data_dir)
+                .ok_or("this node has no server")?;
+            let successor = Successor {
+                major: to,
+                bin_dir: find_bin_dir(bin_dir.as_deref(), to).await?,
+                data_dir,
+                state_dir: paths.state_dir,
+                transfer: TransferMode::Copy,
+            };
+            server
+                .rehearse(&successor, &minimums)
+                .await
+                .map_err(|error| error.to_string())
+        });
+        let found = task
+            .await
+            .map_err(|error| error.to_string())
+            .and_then(|found| found);
+        let found = found.unwrap_or_else(|why| vec![why]);
+        check_result(
+            "rehearsal",
+            "the new version accepts the configuration and the schema",
+            Severity::Block,
+            found.iter().map(|line| redact::status_message(line)).collect(),
+            "Change these settings or objects on the old cluster. One error can cause the later ones.",
+        )
+    }
+}

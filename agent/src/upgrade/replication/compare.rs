@@ -1,0 +1,243 @@
+//! Compares tables between the two clusters while clients write to them.
+//!
+//! Rows are assigned to buckets by key, and each bucket has a row count and a sum of hashes. If two scans differ, a
+//! short lock gives both servers equivalent snapshots, and the result is exact. If the lock is not available, each
+//! bucket must be seen equal at least once.
+
+use crate::upgrade::Upgrades;
+use crate::upgrade::primary::{Primary, query_without_timeout};
+use crate::upgrade::replication::schema::{self, Database};
+use crate::upgrade::cutover::cutover_database::{self, MarkerKind};
+use agent_core::cluster::UpgradePhase;
+use agent_postgres::Session;
+use proto::upgrade::{CompareReply, ComparedTable};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The comparison ends after this many rounds in a row in which no further bucket was seen equal.
+const MAX_IDLE_ROUNDS: usize = 10;
+/// The most tables in one reply, and the time after which it is sent.
+const MAX_BATCH_TABLES: u32 = 1000;
+const BATCH_TIME: Duration = Duration::from_secs(3);
+/// The pause between two rounds, which lets replication catch up.
+const ROUND_INTERVAL: Duration = Duration::from_millis(300);
+/// How long the subscriber may take to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest that writers wait for the lock, and then for replication.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
+/// Values are compared as text, so both versions must format them identically.
+const OUTPUT_SETTINGS: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
+    SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = pg_catalog";
+/// The whole row. A bare `t` would mean the column of that name, if the table has one.
+const ROW_TEXT: &str = "ROW(t.*)::text";
+
+/// The result of comparing one table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct TableComparison {
+    /// The number of rows on the cluster that serves clients.
+    rows: u64,
+    /// How many of the 256 buckets were never seen equal.
+    differing: usize,
+}
+
+/// The row count and sum of hashes of each bucket.
+type Buckets = BTreeMap<String, (String, String)>;
+
+/// Compares the table that comes after `after_table` of `after_database`; `None` after the last.
+pub(in crate::upgrade) async fn compare_next(
+    upgrades: &Upgrades,
+    after_database: &str,
+    after_table: &str,
+    batch: bool,
+) -> Result<Option<CompareReply>, String> {
+    let state = upgrades.consensus.state();
+    let upgrade = state.upgrade.as_ref().ok_or("no upgrade is in progress")?;
+    if matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Copying) {
+        return Err("the initial copy is not complete".to_owned());
+    }
+    let old = Primary::of_old_cluster(&state, upgrade)?;
+    let new = Primary::of_new_cluster(upgrades, &state, upgrade).await?;
+    // `from` is the cluster that serves clients, and `to` its subscriber.
+    let (from, to) = match upgrade.new_cluster_admission().refused {
+        Some(_) => (&old, &new),
+        None => (&new, &old),
+    };
+    let databases = schema::databases(&old.open("postgres").await?).await?;
+    let first = databases
+        .iter()
+        .position(|database| database.name == after_database);
+    for database in databases.iter().skip(first.unwrap_or_default()) {
+        let after = if database.name == after_database {
+            after_table
+        } else {
+            ""
+        };
+        let tables = tables_after(from, database, after, if batch { MAX_BATCH_TABLES } else { 1 }).await?;
+        let mut compared = compare_all(from, to, database, tables).await?.into_iter();
+        if let Some(first) = compared.next() {
+            return Ok(Some(CompareReply {
+                database: database.name.clone(),
+                table: first.table,
+                rows: first.rows,
+                differing: first.differing,
+                more: compared.collect(),
+            }));
+        }
+    }
+    Ok(None)
+}
+
+/// Compares the first of `tables`, and further ones while there is time.
+async fn compare_all(
+    publisher: &Primary,
+    subscriber: &Primary,
+    database: &Database,
+    tables: Vec<String>,
+) -> Result<Vec<ComparedTable>, String> {
+    let mut all = Vec::new();
+    if tables.is_empty() {
+        return Ok(all);
+    }
+    let (from, to) = tokio::try_join!(publisher.open(&database.name), subscriber.open(&database.name))?;
+    tokio::try_join!(query_without_timeout(&from, OUTPUT_SETTINGS), query_without_timeout(&to, OUTPUT_SETTINGS))?;
+    cutover_database::wait_for_marker(&from, &to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
+    let begun = Instant::now();
+    for name in tables {
+        let compared = compare_table((publisher, &from), (subscriber, &to), database, &name).await?;
+        all.push(ComparedTable {
+            table: name,
+            rows: compared.rows,
+            differing: u32::try_from(compared.differing).unwrap_or(u32::MAX),
+        });
+        if begun.elapsed() > BATCH_TIME {
+            break;
+        }
+    }
+    Ok(all)
+}
+
+/// Returns the next replicated tables, as quoted SQL names.
+async fn tables_after(
+    from: &Primary,
+    database: &Database,
+    after: &str,
+    limit: u32,
+) -> Result<Vec<String>, String> {
+    let after = match after {
+        "" => "0".to_owned(),
+        name => format!("{}::regclass", agent_postgres::sql_literal(name)),
+    };
+    let sql = format!(
+        "SET search_path = pg_catalog; SELECT prrelid::regclass FROM pg_publication_rel WHERE prrelid > {after} \
+         AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = 'pgctl_upgrade') \
+         AND prrelid <> 'pgctl_upgrade.mark'::regclass ORDER BY prrelid LIMIT {limit}"
+    );
+    let rows = query_without_timeout(&from.open(&database.name).await?, &sql).await?;
+    Ok(rows.into_iter().flatten().flatten().collect())
+}
+
+/// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
+async fn take_matching_snapshots(
+    publisher: &Primary,
+    (from, to): (&Session, &Session),
+    database: &Database,
+    table: &str,
+) -> Result<(), String> {
+    let locker = publisher.open(&database.name).await?;
+    // The server releases the lock even if this agent stalls.
+    let limit = LOCK_TIMEOUT.as_millis();
+    let lock = format!(
+        "SET lock_timeout = {limit}; SET idle_in_transaction_session_timeout = {}; BEGIN; LOCK ONLY {table} IN SHARE MODE",
+        2 * limit
+    );
+    query_without_timeout(&locker, &lock).await?;
+    cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, LOCK_TIMEOUT).await?;
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+    tokio::try_join!(query_without_timeout(from, snapshot), query_without_timeout(to, snapshot))?;
+    // Success proves that the lock was held until now.
+    query_without_timeout(&locker, "COMMIT").await.map(drop)
+}
+
+async fn compare_table(
+    (publisher, from): (&Primary, &Session),
+    (subscriber, to): (&Primary, &Session),
+    database: &Database,
+    table: &str,
+) -> Result<TableComparison, String> {
+    let sql = checksum_query(from, table).await?;
+    let mut unmatched: Option<Vec<String>> = None;
+    let mut rows = 0;
+    let mut idle_rounds = 0;
+    while idle_rounds < MAX_IDLE_ROUNDS {
+        if unmatched.is_some() {
+            tokio::time::sleep(ROUND_INTERVAL).await;
+            cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
+        }
+        let is_exact = unmatched.is_some()
+            && take_matching_snapshots(publisher, (from, to), database, table)
+                .await
+                .is_ok();
+        if is_exact {
+            unmatched = None;
+        } else if unmatched.is_some() {
+            tokio::try_join!(query_without_timeout(from, "ROLLBACK"), query_without_timeout(to, "ROLLBACK"))?;
+        }
+        let (source, target) = tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
+        if is_exact {
+            tokio::try_join!(query_without_timeout(from, "ROLLBACK"), query_without_timeout(to, "ROLLBACK"))?;
+        }
+        rows = source
+            .values()
+            .filter_map(|(count, _)| count.parse::<u64>().ok())
+            .sum();
+        let differs = |bucket: &&String| source.get(*bucket) != target.get(*bucket);
+        let still_unmatched: Vec<String> = match &unmatched {
+            Some(unmatched) => unmatched.iter().filter(differs).cloned().collect(),
+            None => {
+                let mut all: Vec<&String> = source.keys().chain(target.keys()).collect();
+                all.sort();
+                all.dedup();
+                all.into_iter().filter(differs).cloned().collect::<Vec<_>>()
+            }
+        };
+        let done = still_unmatched.is_empty() || is_exact;
+        let progressed = unmatched.as_ref().is_some_and(|unmatched| still_unmatched.len() < unmatched.len());
+        idle_rounds = if progressed { 0 } else { idle_rounds + 1 };
+        unmatched = Some(still_unmatched);
+        if done {
+            break;
+        }
+    }
+    Ok(TableComparison {
+        rows,
+        differing: unmatched.map_or(0, |unmatched| unmatched.len()),
+    })
+}
+
+/// Builds the query that computes the buckets. It uses the primary key if there is one, so that an updated row stays in
+/// its bucket.
+async fn checksum_query(session: &Session, table: &str) -> Result<String, String> {
+    let literal = agent_postgres::sql_literal(table);
+    let key = format!(
+        "SELECT string_agg(format('t.%I::text', a.attname), ', ' ORDER BY a.attnum) FROM pg_index i \
+         JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey) \
+         WHERE i.indrelid = {literal}::regclass AND i.indisprimary"
+    );
+    let rows = query_without_timeout(session, &key).await?;
+    let key = rows.into_iter().next().and_then(|row| row.into_iter().next()?);
+    let key = key.map_or_else(|| ROW_TEXT.to_owned(), |key| format!("concat_ws('/', {key})"));
+    Ok(format!(
+        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({ROW_TEXT}), 1, 15))::bit(60)::bigint::numeric) \
+         FROM ONLY {table} t GROUP BY 1"
+    ))
+}
+
+async fn buckets(server: &Primary, session: &Session, sql: &str) -> Result<Buckets, String> {
+    let rows = server.run_long(session, sql).await?;
+    let read = |row: Vec<Option<String>>| {
+        let [bucket, count, sum] = <[Option<String>; 3]>::try_from(row).ok()?;
+        Some((bucket?, (count?, sum?)))
+    };
+    let buckets: Option<Buckets> = rows.into_iter().map(read).collect();
+    buckets.ok_or_else(|| "could not compute the checksum of a table".to_owned())
+}

@@ -1,0 +1,128 @@
+//! The initial copy for a database whose rows would take too long to copy.
+//!
+//! The files are copied, recovered to the exact LSN at which replication starts, and converted by `pg_upgrade`. The
+//! primary keeps serving clients meanwhile.
+
+use crate::upgrade::executor::{UpgradeExecutor, SLOT_LOST_MESSAGE};
+use crate::upgrade::replication::{self, SubscriptionStart, ReplicationLink};
+use crate::upgrade::primary::{Primary, fetch_new_cluster};
+use crate::upgrade::replication::schema::{self, Database};
+use agent_core::cluster::StepError;
+use agent_core::cluster::UpgradeRequest;
+use agent_core::pg::Lsn;
+use agent_postgres::{PgError, ConversionProgress, Successor};
+
+impl UpgradeExecutor<'_> {
+    /// Ensures that the new cluster's agent on this node has the converted data directory.
+    pub(in crate::upgrade) async fn provide_file_copy(&self) -> Result<(), StepError> {
+        let successor = self.successor().await?;
+        loop {
+            match successor.progress() {
+                ConversionProgress::Installed => return Ok(()),
+                ConversionProgress::Converted => {
+                    let result = self.server.install_successor(&successor);
+                    result.map_err(|error| error.to_string())?;
+                }
+                ConversionProgress::NotStarted | ConversionProgress::Initialized => {
+                    let new = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+                    if !new.system_id.is_empty() {
+                        // An earlier primary has already provided a copy.
+                        return Err(StepError::fatal(SLOT_LOST_MESSAGE));
+                    }
+                    tokio::select! {
+                        done = self.copy_and_convert(&successor) => done?,
+                        () = self.wait_for_abort() => return Err(StepError::retry("the upgrade was aborted")),
+                    }
+                }
+            }
+        }
+    }
+
+    async fn copy_and_convert(&self, successor: &Successor) -> Result<(), StepError> {
+        let describe = |error: PgError| error.to_string();
+        // This is checked again after the copy, which a retry should not repeat in vain.
+        let old = self.old_primary()?;
+        for database in &self.databases(&old).await? {
+            schema::require_replica_identities(&old.open(&database.name).await?, self.upgrade.to).await?;
+        }
+        self.server.begin_successor(successor).await.map_err(describe)?;
+        let checked = self.server.check_successor(successor).await;
+        checked.map_err(StepError::needs_operator)?;
+        self.set_status("copying the data files", false, None).await;
+        self.server.take_upgrade_copy(successor).await.map_err(describe)?;
+        let databases = self.databases(&old).await?;
+        let end = self.begin_replication(&old, &databases).await?;
+        self.set_status("converting the copy with pg_upgrade", false, None)
+            .await;
+        // A retry takes another base backup of production, while the schema stays frozen.
+        let classify = |error| match error {
+            PgError::StartFailed { .. } | PgError::Program { .. } => {
+                StepError::fatal(format!("{error}; run `pgctl upgrade abort` and start again"))
+            }
+            error => StepError::retry(error),
+        };
+        self.server
+            .recover_copy_to(successor, end)
+            .await
+            .map_err(classify)?;
+        self.server.convert_copy(successor).await.map_err(classify)
+    }
+
+    /// Freezes the schema and creates the slots that retain every later row change for the new cluster. Returns the LSN
+    /// up to which the copy must be recovered.
+    async fn begin_replication(&self, old: &Primary, databases: &[Database]) -> Result<Lsn, String> {
+        let mut end = Lsn(0);
+        for database in databases {
+            let session = old.open(&database.name).await?;
+            // The copy has no system identifier of its own yet. None is needed, because there are no table
+            // synchronization slots to name after it.
+            schema::prepare(&session, "0", self.upgrade.to, self.state.level).await?;
+            replication::publish(&session).await?;
+            replication::drop_slot(&session, database).await?;
+            end = end.max(replication::create_initial_slot(&session, database).await?);
+        }
+        for database in databases {
+            let session = old.open(&database.name).await?;
+            replication::advance_slot_to(&session, database, end).await?;
+            // Write WAL beyond the target, or the copy's recovery would wait for it.
+            replication::query_text(
+                &session,
+                "write WAL after the file copy",
+                "SELECT pg_logical_emit_message(true, 'pgctl', '')",
+            )
+            .await?;
+        }
+        Ok(end)
+    }
+
+    pub(in crate::upgrade) async fn subscribe_after_file_copy(
+        &self,
+        old: &Primary,
+        new: &Primary,
+        databases: &[Database],
+    ) -> Result<(), StepError> {
+        for database in databases {
+            let link = ReplicationLink {
+                from: old,
+                to: new,
+                database,
+            };
+            if !link.has_slot().await? {
+                return Err(StepError::fatal(SLOT_LOST_MESSAGE));
+            }
+            link.subscribe(SubscriptionStart::AfterFileCopy).await?;
+        }
+        Ok(())
+    }
+
+    /// Completes when the upgrade is aborted or replaced, so that a copy does not delay an abort.
+    pub(in crate::upgrade) async fn wait_for_abort(&self) {
+        let mut states = self.upgrades.consensus.watch();
+        let aborted = states.wait_for(|state| {
+            let current = state.upgrade.as_ref();
+            current.is_none_or(|current| current.id != self.upgrade.id || current.order == Some(UpgradeRequest::Abort))
+        });
+        // An error means that Raft has stopped, which also ends the wait.
+        let _ = aborted.await;
+    }
+}

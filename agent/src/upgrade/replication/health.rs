@@ -1,0 +1,224 @@
+//! Reports the lag of replication between the clusters, and the error that stops it.
+
+use crate::upgrade::executor::UpgradeExecutor;
+use crate::upgrade::replication::UPGRADE_OBJECT_NAME;
+use crate::upgrade::primary::{Primary, query_without_timeout};
+use agent_core::cluster::{ErrorClass, StepError, UpgradeHealth, UpgradeUpdate};
+use agent_core::redact;
+use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
+use std::time::Instant;
+
+/// The end of the subscriber's server log. PostgreSQL reports the errors of its workers nowhere else.
+const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_stat_file(file)).size - 32768, 0), 32768), 'escape') \
+    FROM pg_current_logfile('stderr') file WHERE file IS NOT NULL";
+
+/// The state of replication that the current step has observed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::upgrade) enum ReplicationStatus {
+    Current,
+    /// Replication may be slow or failing.
+    Lagging,
+    /// Tables are being copied, and workers have failed at some time.
+    CopyHadErrors,
+}
+
+impl UpgradeExecutor<'_> {
+    /// Records the upgrade's health, and returns an error while replication is failing. `is_reverse` means that the old
+    /// cluster is the subscriber.
+    pub(in crate::upgrade) async fn report_health(
+        &self,
+        (from, to): (&Primary, &Primary),
+        status: ReplicationStatus,
+        is_reverse: bool,
+    ) -> Result<(), StepError> {
+        let failure = match status {
+            ReplicationStatus::Current => None,
+            status => find_failure(&to.open("postgres").await?, status).await?,
+        };
+        let error = failure.as_ref().map(|it| redact::status_message(&it.message));
+        self.record_health(UpgradeHealth {
+            lag_bytes: lag_bytes(&from.open("postgres").await?).await?,
+            can_roll_back: is_reverse.then_some(error.is_none()),
+            error,
+        })
+        .await;
+        let table_error = failure
+            .as_ref()
+            .filter(|it| it.class == ErrorClass::NeedsOperator && !is_reverse);
+        if status == ReplicationStatus::Current {
+            self.upgrades.persistent_error.clear();
+        } else if let Some(error) = table_error {
+            let failures = failed_workers(&to.open("postgres").await?).await?;
+            if self
+                .upgrades
+                .persistent_error
+                .recurs(&error.message, failures, Instant::now())
+            {
+                self.pause_automatically().await?;
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    pub(in crate::upgrade) async fn record_health(&self, health: UpgradeHealth) {
+        let before = self.upgrade.health.as_ref();
+        if before == Some(&health) {
+            return;
+        }
+        if health.error.is_none()
+            && before.is_some_and(|it| it.error.is_some() && it.error == self.upgrade.note)
+        {
+            self.set_status("", false, None).await;
+        }
+        if let Err(error) = self.update(UpgradeUpdate::Health(health)).await {
+            tracing::debug!(error, "could not record the health of the upgrade");
+        }
+    }
+}
+
+async fn failed_workers(subscriber: &Session) -> Result<u64, String> {
+    let sql = format!(
+        "SELECT sum(apply_error_count + sync_error_count) FROM pg_stat_subscription_stats WHERE subname = '{UPGRADE_OBJECT_NAME}'"
+    );
+    let count = query_without_timeout(subscriber, &sql)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next();
+    count
+        .and_then(|count| count.parse().ok())
+        .ok_or_else(|| "could not read the error counters of the subscriptions".to_owned())
+}
+
+async fn lag_bytes(publisher: &Session) -> Result<Option<u64>, String> {
+    let sql = format!(
+        "SELECT greatest(max(pg_current_wal_lsn() - confirmed_flush_lsn), 0) FROM pg_replication_slots \
+         WHERE starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}') HAVING count(confirmed_flush_lsn) > 0"
+    );
+    let bytes = query_without_timeout(publisher, &sql)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next();
+    // Round down to whole MiB, because every change of the value is a Raft entry.
+    Ok(bytes
+        .and_then(|it| it.parse::<u64>().ok())
+        .map(|bytes| bytes >> 20 << 20))
+}
+
+/// Returns the error that stops replication, if any.
+///
+/// A failing worker exits and is restarted, so it is absent or has just started. A worker that is merely slow has been
+/// running for longer.
+async fn find_failure(subscriber: &Session, status: ReplicationStatus) -> Result<Option<StepError>, String> {
+    let (copying, worker) = match status {
+        ReplicationStatus::CopyHadErrors => (
+            "AND EXISTS (SELECT FROM pg_stat_subscription_stats t WHERE t.subid = s.oid \
+             AND t.apply_error_count + t.sync_error_count > 0)",
+            "NOT NULL",
+        ),
+        _ => ("", "NULL"),
+    };
+    let restarts = format!(
+        "SELECT d.datname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+         WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subenabled {copying} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
+         JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {worker} \
+         AND a.backend_start < now() - interval '2 s') LIMIT 1"
+    );
+    let Some(database) = query_without_timeout(subscriber, &restarts)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .next()
+    else {
+        return Ok(None);
+    };
+    let log = query_without_timeout(subscriber, LOG_TAIL).await.unwrap_or_default();
+    let log: String = log.into_iter().flatten().flatten().collect();
+    Ok(match last_error(&log) {
+        Some((Some(table), error)) => Some(StepError::needs_operator(format!(
+            "replication fails in table \"{table}\": {error}"
+        ))),
+        Some((None, error)) => Some(StepError::retry(format!(
+            "replication fails in database \"{database}\": {error}"
+        ))),
+        // The counters also include old errors that have been resolved.
+        None if status == ReplicationStatus::CopyHadErrors => None,
+        None => Some(StepError::retry(format!(
+            "replication fails in database \"{database}\"; see the server log of the subscribing cluster's primary"
+        ))),
+    })
+}
+
+/// The last error of an apply or copy worker, with its table, unless the log shows that the copy has succeeded since.
+fn last_error(log: &str) -> Option<(Option<String>, String)> {
+    let between = |line: &str, before: &str, after: &str| {
+        let (_, rest) = line.split_once(before)?;
+        Some(rest.split_once(after)?.0.to_owned())
+    };
+    let (mut table, mut has_exited) = (None, false);
+    let mut finished = Vec::new();
+    for line in log.lines().rev() {
+        finished.extend(between(line, ", table \"", "\" has finished"));
+        table = between(line, "target relation \"", "\"")
+            .or_else(|| between(line, "COPY ", ", line "))
+            .or_else(|| between(line, "row-level security enabled: \"", "\""))
+            .or(table);
+        has_exited |= line.contains("\"logical replication") && line.contains("exit code 1");
+        let Some((_, message)) = line.split_once("ERROR:  ") else {
+            continue;
+        };
+        let is_current = match &table {
+            Some(table) => !finished.contains(table),
+            None => has_exited && finished.is_empty(),
+        };
+        if is_current {
+            // Cut the message before any quoted value, which may be row data.
+            let message = message.split(": \"").next().unwrap_or(message);
+            return Some((table, message.trim().to_owned()));
+        }
+        (table, has_exited) = (None, false);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_worker_error_is_found_without_row_values() {
+        let apply = "[7] ERROR:  duplicate key value violates unique constraint \"a_pkey\"\n\
+            [7] DETAIL:  Key (id)=(1) already exists.\n\
+            [7] CONTEXT:  processing remote data during \"INSERT\" for replication target relation \"public.a\" in transaction 7\n";
+        let copy = "[8] ERROR:  invalid input syntax for type integer: \"secret\"\n\
+            [8] CONTEXT:  PL/pgSQL function f() line 1\n\tCOPY b, line 3: \"secret\"\n";
+        let unrelated = "[9] ERROR:  relation \"x\" does not exist\n[9] STATEMENT:  SELECT * FROM x\n";
+        let finished = "[10] LOG:  worker for subscription \"s\", table \"b\" has finished\n";
+        let lost = "[11] ERROR:  could not start WAL streaming\n\
+            [1] LOG:  background worker \"logical replication worker\" (PID 11) exited with exit code 1\n";
+        for (log, expected) in [
+            (
+                [copy, apply, unrelated].concat(),
+                Some("public.a: duplicate key value violates unique constraint \"a_pkey\""),
+            ),
+            (
+                [apply, copy].concat(),
+                Some("b: invalid input syntax for type integer"),
+            ),
+            (
+                [lost, unrelated].concat(),
+                Some(": could not start WAL streaming"),
+            ),
+            ([copy, lost, finished].concat(), None),
+            (unrelated.to_owned(), None),
+        ] {
+            let found =
+                last_error(&log).map(|(table, error)| format!("{}: {error}", table.unwrap_or_default()));
+            assert_eq!(found.as_deref(), expected, "{log}");
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! Logical replication between the two clusters, in either direction. Each database has one publication, slot and
+//! subscription.
+
+pub(super) mod compare;
+pub(super) mod continuity;
+pub(super) mod file_copy;
+pub(super) mod health;
+pub(super) mod persistent_error;
+pub(super) mod schema;
+pub(super) mod slot_copies;
+pub(super) mod wal_marker;
+
+use super::replication::continuity::{self, CommitMode};
+use super::new_cluster::node_file::FAILOVER_SLOTS_VERSION;
+use super::primary::{Primary, query_without_timeout};
+use super::replication::schema::{Database, UPGRADE_SCHEMA};
+use agent_core::pg::Lsn;
+use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
+use std::time::Duration;
+
+const SQL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The name of both the publication and the subscription.
+pub(super) const UPGRADE_OBJECT_NAME: &str = "pgctl_upgrade";
+
+/// The publisher and the subscriber of one database.
+pub(super) struct ReplicationLink<'a> {
+    pub from: &'a Primary,
+    pub to: &'a Primary,
+    pub database: &'a Database,
+}
+
+/// Why changes of the named database may be missing on the subscriber.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Gap {
+    #[error("the replication slot for database \"{0}\" was lost")]
+    SlotLost(String),
+    #[error("the subscribing cluster failed over and may have missed changes in database \"{0}\"")]
+    SubscriberFailedOver(String),
+    #[error("the publishing cluster failed over with data loss, so database \"{0}\" may have diverged")]
+    PublisherLostCommits(String),
+}
+
+/// The progress of the initial copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct CopyProgress {
+    pub tables: u64,
+    pub ready: u64,
+    /// The number of worker errors since the subscription was created.
+    pub errors: u64,
+}
+
+pub(super) fn slot_name(database: &Database) -> String {
+    format!("{UPGRADE_SLOT_PREFIX}{}", database.oid)
+}
+
+async fn execute_sql(session: &Session, action: &'static str, sql: &str) -> Result<(), String> {
+    session
+        .execute(action, sql, SQL_TIMEOUT)
+        .await
+        .map_err(|error| error.to_string())
+}
+
+pub(super) async fn query_text(
+    session: &Session,
+    action: &'static str,
+    sql: &str,
+) -> Result<Option<String>, String> {
+    session
+        .text(action, sql, SQL_TIMEOUT)
+        .await
+        .map_err(|error| error.to_string())
+}
+
+/// Reads one `pg_subscription` column of this database's upgrade subscription. Returns `None` if there is no
+/// subscription.
+pub(super) async fn subscription_column(session: &Session, column: &str) -> Result<Option<String>, String> {
+    let sql = format!(
+        "SELECT {column} FROM pg_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' \
+         AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"
+    );
+    query_text(session, "check the subscription", &sql).await
+}
+
+/// Selects the replicated tables: all logged tables that belong neither to an extension nor to pgctl.
+const TABLES: &str = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.oid) \
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND n.nspname !~ '^pg_' \
+    AND n.nspname NOT IN ('information_schema', 'pgctl') \
+    AND (n.nspname, c.relname) <> ('pgctl_upgrade', 'other_side') \
+    AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')";
+
+/// Creates the publication of all replicated tables, unless it exists.
+pub(super) async fn publish(session: &Session) -> Result<(), String> {
+    let action = "publish the tables";
+    let exists_sql = format!("SELECT 1 FROM pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
+    if query_text(session, action, &exists_sql).await?.is_some() {
+        return Ok(());
+    }
+    let tables = query_text(session, action, TABLES).await?;
+    let tables = tables
+        .map(|tables| format!("FOR TABLE {tables}"))
+        .unwrap_or_default();
+    execute_sql(session, action, &format!("CREATE PUBLICATION {UPGRADE_OBJECT_NAME} {tables}")).await
+}
+
+/// The starting point of a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SubscriptionStart {
+    /// The subscription creates its slot and copies all rows.
+    CopyRows,
+    /// The slot exists, and starts where the file copy ends.
+    AfterFileCopy,
+    /// The slot exists, and starts at the cutover or rollback.
+    AtCutover,
+}
+
+impl ReplicationLink<'_> {
+    /// Creates the subscription if necessary, and enables it.
+    pub async fn subscribe(&self, start: SubscriptionStart) -> Result<(), String> {
+        let copy = start == SubscriptionStart::CopyRows;
+        let action = "subscribe to the other cluster";
+        let to = self.to.open(&self.database.name).await?;
+        match subscription_column(&to, "subenabled").await?.as_deref() {
+            Some("t") => return Ok(()),
+            Some(_) => return self.enable(&to, start).await,
+            None => {}
+        }
+        if copy {
+            let from = self.from.open(&self.database.name).await?;
+            // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that
+            // serves clients.
+            unsubscribe(&from).await?;
+            drop_slot(&to, self.database).await?;
+            // An earlier attempt may have created the slot but not the subscription.
+            drop_slot(&from, self.database).await?;
+            // An earlier copy may have left rows.
+            let has_rows = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
+            if query_text(&to, action, has_rows).await?.is_some()
+                && let Some(tables) = query_text(&to, action, TABLES).await?
+            {
+                self.to
+                    .run_long(
+                        &to,
+                        &format!("SET LOCAL session_replication_role = replica; TRUNCATE {tables}"),
+                    )
+                    .await?;
+            }
+            super::cutover::not_valid_constraints::remove(&to).await?;
+        }
+        match start {
+            SubscriptionStart::CopyRows => continuity::record_baseline(&to, CommitMode::Asynchronous).await?,
+            SubscriptionStart::AfterFileCopy => continuity::record_baseline(&to, CommitMode::Synchronous).await?,
+            // The baseline was recorded before clients were switched.
+            SubscriptionStart::AtCutover => {}
+        }
+        let commits = continuity::commit_options(&to, if copy { "off" } else { "on" }).await?;
+        // Without `failover = true`, the subscription would clear the slot's failover flag.
+        let is_failover_slot = start == SubscriptionStart::AtCutover
+            && supports_failover_slots(&to).await?
+            && supports_failover_slots(&self.from.open(&self.database.name).await?).await?;
+        // From version 16 on, workers act as each table's owner, and refuse a table whose policies apply to that role.
+        let forces_policies = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
+                               AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
+        let owner = query_text(&to, action, forces_policies)
+            .await?
+            .map_or("", |_| ", run_as_owner = true");
+        let sql = format!(
+            "CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \
+             WITH (slot_name = '{}', create_slot = {copy}, copy_data = {copy}, enabled = {copy}, {commits}{owner}{})",
+            sql_literal(&self.from.subscription_conninfo(&self.database.name)),
+            slot_name(self.database),
+            if is_failover_slot { ", failover = true" } else { "" },
+        );
+        self.to.run_long(&to, &sql).await?;
+        match copy {
+            true => Ok(()),
+            false => self.enable(&to, start).await,
+        }
+    }
+
+    /// Enables an existing subscription.
+    ///
+    /// After a cutover, this first stores the start position in the subscriber's replication origin. The publisher's
+    /// standbys synchronize the slot only periodically. After a failover, their copy could start before the cutover,
+    /// and would send the subscriber's own rows back to it.
+    async fn enable(&self, to: &Session, start: SubscriptionStart) -> Result<(), String> {
+        let action = "enable the subscription";
+        if start == SubscriptionStart::AtCutover {
+            let from = self.from.open(&self.database.name).await?;
+            let start_lsn = format!(
+                "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = '{}'",
+                slot_name(self.database)
+            );
+            if let Some(start_lsn) = query_text(&from, action, &start_lsn).await? {
+                let advance_sql = format!(
+                    "SELECT pg_replication_origin_advance('pg_' || oid, '{start_lsn}') FROM pg_subscription \
+                     WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+                     AND pg_replication_origin_progress('pg_' || oid, false) IS NULL"
+                );
+                query_text(to, action, &advance_sql).await?;
+            }
+        }
+        execute_sql(to, action, &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} ENABLE")).await
+    }
+
+    /// Drops the subscription, if there is one. The publisher's slot is kept.
+    pub async fn unsubscribe(&self) -> Result<(), String> {
+        unsubscribe(&self.to.open(&self.database.name).await?).await
+    }
+
+    /// Why the subscriber can no longer be shown to receive every change; `None` if it can.
+    pub async fn gap(&self) -> Result<Option<Gap>, String> {
+        let name = &self.database.name;
+        if !self.has_slot().await? {
+            return Ok(Some(Gap::SlotLost(name.clone())));
+        }
+        let verified = continuity::verify(self.to, &self.to.open(name).await?).await?;
+        Ok(verified
+            .is_none()
+            .then(|| Gap::SubscriberFailedOver(name.clone())))
+    }
+
+    /// Returns whether the publisher's slot exists and has not lost WAL.
+    pub async fn has_slot(&self) -> Result<bool, String> {
+        let from = self.from.open(&self.database.name).await?;
+        let sql = format!(
+            "SELECT 1 FROM pg_replication_slots WHERE slot_name = '{}' AND wal_status IS DISTINCT FROM 'lost'",
+            slot_name(self.database)
+        );
+        Ok(query_text(&from, "check the replication slot", &sql).await?.is_some())
+    }
+
+    pub async fn copy_progress(&self) -> Result<CopyProgress, String> {
+        let to = self.to.open(&self.database.name).await?;
+        let errors = "SELECT coalesce(sum(apply_error_count + sync_error_count), 0) FROM pg_stat_subscription_stats s \
+                      JOIN pg_subscription u ON u.oid = s.subid AND u.subdbid = \
+                      (SELECT oid FROM pg_database WHERE datname = current_database())";
+        let sql = format!(
+            "SELECT count(*), count(*) FILTER (WHERE srsubstate = 'r'), ({errors}) FROM pg_subscription_rel"
+        );
+        let rows = to
+            .rows("check the progress of the initial copy", &sql, SQL_TIMEOUT)
+            .await;
+        let rows = rows.map_err(|error| error.to_string())?;
+        let number = |column: usize| {
+            let text = rows.first()?.get(column)?.as_deref()?;
+            text.parse::<u64>().ok()
+        };
+        let (Some(tables), Some(ready), Some(errors)) = (number(0), number(1), number(2)) else {
+            return Err("could not read the progress of the initial copy from the new cluster".to_owned());
+        };
+        Ok(CopyProgress {
+            tables,
+            ready,
+            errors,
+        })
+    }
+}
+
+/// Disables the subscription, if there is one.
+///
+/// Table synchronization workers would finish their table, so they are terminated, and the partial copies are vacuumed
+/// to free their disk space.
+pub(super) async fn pause(to: &Session) -> Result<(), String> {
+    let action = "disable the subscription";
+    match subscription_column(to, "subenabled").await?.as_deref() {
+        Some("t") => execute_sql(to, action, &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} DISABLE")).await?,
+        Some(_) => {}
+        None => return Ok(()),
+    }
+    let terminate_sql = format!(
+        "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' AND relid IS NOT NULL"
+    );
+    query_text(to, action, &terminate_sql).await?;
+    let partial_tables_sql = "SELECT srrelid::regclass FROM pg_subscription_rel WHERE srsubstate = 'd' AND pg_relation_size(srrelid) > 0";
+    for table in query_without_timeout(to, partial_tables_sql).await?.into_iter().flatten().flatten() {
+        query_without_timeout(to, &format!("VACUUM {table}")).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether the server's version can synchronize logical slots to standbys.
+pub(super) async fn supports_failover_slots(session: &Session) -> Result<bool, String> {
+    let sql = format!(
+        "SELECT current_setting('server_version_num')::int >= {}",
+        FAILOVER_SLOTS_VERSION * 10_000
+    );
+    let answer = query_text(session, "read the server version", &sql).await?;
+    Ok(answer.as_deref() == Some("t"))
+}
+
+pub(super) async fn unsubscribe(to: &Session) -> Result<(), String> {
+    let action = "drop the subscription";
+    if subscription_column(to, "subname").await?.is_none() {
+        return Ok(());
+    }
+    for sql in [
+        format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} DISABLE"),
+        format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} SET (slot_name = NONE)"),
+        format!("DROP SUBSCRIPTION {UPGRADE_OBJECT_NAME}"),
+    ] {
+        execute_sql(to, action, &sql).await?;
+    }
+    Ok(())
+}
+
+/// Drops a database's upgrade slot and any slots left by its initial copy, terminating their WAL senders.
+pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<(), String> {
+    let action = "drop the upgrade's replication slot";
+    let other_side = format!("SELECT to_regclass('{UPGRADE_SCHEMA}.other_side')");
+    let sync_slots = match query_text(session, action, &other_side).await? {
+        Some(_) => format!(
+            "OR database = current_database() \
+             AND slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || (SELECT system_id FROM {UPGRADE_SCHEMA}.other_side) || '$')"
+        ),
+        None => String::new(),
+    };
+    let condition = format!("slot_name = '{}' {sync_slots}", slot_name(database));
+    let terminate_sql = format!(
+        "SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})"
+    );
+    let active_sql = format!("SELECT 1 FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})");
+    let begun = tokio::time::Instant::now();
+    while query_text(session, action, &active_sql).await?.is_some() {
+        if begun.elapsed() > SQL_TIMEOUT {
+            return Err(format!(
+                "could not drop replication slot \"{}\": the slot is still active",
+                slot_name(database)
+            ));
+        }
+        query_text(session, action, &terminate_sql).await?;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let drop_sql =
+        format!("SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE {condition}");
+    query_text(session, action, &drop_sql).await.map(drop)
+}
+
+/// Makes the replicated changes durable, and advances the reverse slot past them. The server must have no clients, so
+/// that all earlier WAL came from the other cluster.
+///
+/// During a cutover the subscription commits asynchronously, because a single worker that waited for every commit could
+/// not keep up. So one synchronous commit here covers all of them, before this cluster accepts clients.
+pub(super) async fn start_reverse_slot_here(session: &Session, database: &Database) -> Result<(), String> {
+    let action = "make the replicated changes durable";
+    execute_sql(session, action, "SET synchronous_commit = on").await?;
+    execute_sql(
+        session,
+        action,
+        "SELECT pg_logical_emit_message(true, 'pgctl', '')",
+    )
+    .await?;
+    let sql = format!(
+        "SELECT pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())",
+        slot_name(database)
+    );
+    execute_sql(session, "start reverse replication", &sql).await
+}
+
+/// Creates the slot for a file copy and returns its LSN. This waits for running transactions. The slot does not survive
+/// a change of primary.
+pub(super) async fn create_initial_slot(session: &Session, database: &Database) -> Result<Lsn, String> {
+    let sql = format!(
+        "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput')",
+        slot_name(database)
+    );
+    let rows = query_without_timeout(session, &sql).await?;
+    let lsn = rows.first().and_then(|row| row.first()?.as_deref()?.parse().ok());
+    lsn.ok_or_else(|| {
+        format!(
+            "the replication slot for database \"{}\" has no position",
+            database.name
+        )
+    })
+}
+
+/// Advances the slot to `end`, so that earlier commits are not sent.
+pub(super) async fn advance_slot_to(session: &Session, database: &Database, end: Lsn) -> Result<(), String> {
+    let sql = format!(
+        "SELECT pg_replication_slot_advance(slot_name, '{end}') FROM pg_replication_slots \
+         WHERE slot_name = '{}' AND confirmed_flush_lsn < '{end}'",
+        slot_name(database)
+    );
+    query_without_timeout(session, &sql).await.map(drop)
+}
+
+/// Creates the slot for reverse replication, as a failover slot if the version supports that.
+pub(super) async fn create_reverse_slot(session: &Session, database: &Database) -> Result<(), String> {
+    let failover_arguments = match supports_failover_slots(session).await? {
+        true => ", false, false, true",
+        false => "",
+    };
+    let sql = format!(
+        "SELECT pg_create_logical_replication_slot('{}', 'pgoutput'{failover_arguments})",
+        slot_name(database)
+    );
+    execute_sql(session, "create the slot for reverse replication", &sql).await
+}

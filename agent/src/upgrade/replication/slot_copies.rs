@@ -1,0 +1,87 @@
+//! Waits for the target's standbys to synchronize the reverse replication slots before clients are switched.
+//!
+//! From PostgreSQL 17 on, standbys synchronize slots automatically, but poll rarely on an idle server. Without this
+//! wait, a failover just after the cutover would make rollback impossible.
+
+use crate::upgrade::replication::{supports_failover_slots, slot_name};
+use crate::upgrade::primary::{Primary, query_without_timeout};
+use crate::upgrade::cutover::cutover_database::DatabasePair;
+use crate::config::HostPort;
+use agent_core::units::HumanDuration;
+use agent_postgres::{Session, sql_literal};
+use futures::future::join_all;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Clients keep working during this time.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Makes every standby of `to` synchronize the new slots. Returns the standbys that timed out or failed.
+pub(in crate::upgrade) async fn synchronize_to_standbys(to: &Primary, pairs: &[DatabasePair]) -> Result<Vec<HostPort>, String> {
+    let Some(first) = pairs.first() else {
+        return Ok(Vec::new());
+    };
+    if !supports_failover_slots(&first.to).await? {
+        return Ok(Vec::new());
+    }
+    let begun = Instant::now();
+    let deadline = begun + SYNC_TIMEOUT;
+    let names: Vec<String> = pairs
+        .iter()
+        .map(|pair| sql_literal(&slot_name(&pair.database)))
+        .collect();
+    let names = names.join(", ");
+    let standbys = to.standbys();
+    let copying = join_all(standbys.iter().map(|standby| async {
+        let copied = wait_for_slot_copies(standby, &names, pairs.len(), deadline).await;
+        if let Err(why) = &copied {
+            tracing::warn!(server = %standby.address, why, "standby has no copy of the reverse replication slot");
+        }
+        copied.is_err().then(|| standby.address.clone())
+    }));
+    tokio::pin!(copying);
+    loop {
+        tokio::select! {
+            unsynchronized = &mut copying => {
+                let unsynchronized: Vec<HostPort> = unsynchronized.into_iter().flatten().collect();
+                let addresses: Vec<String> = unsynchronized.iter().map(ToString::to_string).collect();
+                tracing::info!(
+                    after = %HumanDuration(begun.elapsed()),
+                    without = %addresses.join(","),
+                    "finished synchronizing the reverse replication slot to standbys"
+                );
+                return Ok(unsynchronized);
+            }
+            () = tokio::time::sleep(POLL_INTERVAL) => advance_slots(&first.to, &names).await?,
+        }
+    }
+}
+
+/// Advances the slots on the primary. A standby's copy becomes usable only once the original has passed the WAL from
+/// before the copy was created, which needs a running-transactions record.
+async fn advance_slots(primary: &Session, names: &str) -> Result<(), String> {
+    query_without_timeout(primary, "SELECT pg_log_standby_snapshot()").await?;
+    let sql = format!(
+        "SELECT pg_replication_slot_advance(slot_name, pg_current_wal_flush_lsn()) FROM pg_replication_slots \
+         WHERE slot_name IN ({names})"
+    );
+    query_without_timeout(primary, &sql).await.map(drop)
+}
+
+async fn wait_for_slot_copies(standby: &Primary, names: &str, count: usize, deadline: Instant) -> Result<(), String> {
+    let session = standby.open("postgres").await?;
+    let copied = format!(
+        "SELECT count(*) FROM pg_replication_slots WHERE slot_name IN ({names}) AND synced AND NOT temporary \
+         HAVING count(*) = {count}"
+    );
+    while query_without_timeout(&session, &copied).await?.is_empty() {
+        if Instant::now() > deadline {
+            return Err(format!("timed out after {}", HumanDuration(SYNC_TIMEOUT)));
+        }
+        // A reload wakes the slot synchronization worker, which then runs immediately.
+        query_without_timeout(&session, "SELECT pg_reload_conf()").await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
