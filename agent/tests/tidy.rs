@@ -104,7 +104,7 @@ fn modules_of_the_agent_are_layered() {
 /// Returns the IDs of all reasons in the core's source.
 fn reason_ids() -> Vec<String> {
     let mut ids = Vec::new();
-    for (_, text) in sources("agent/core/src") {
+    for (_, text) in sources("libs/core/src") {
         for marker in ["Reason::open(", "Reason::shut(", "const ID: &str ="] {
             for (at, _) in text.match_indices(marker) {
                 let rest = text[at + marker.len()..].trim_start();

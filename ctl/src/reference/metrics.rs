@@ -25,7 +25,7 @@ type Metrics = BTreeMap<String, (String, String)>;
 
 #[test]
 fn page_is_current() {
-    let health = root().join("agent/core/src/health");
+    let health = root().join("libs/core/src/health");
     let mut metrics = Metrics::new();
     for (path, source) in sources(&root().join("agent"), "rs") {
         if path == health.join("page.rs") {

@@ -78,7 +78,7 @@ pub struct Options {
     #[arg(long)]
     pub local_commits: bool,
     /// Turn safety rules off, separated by commas, and the kernel lease with them: a run that must be a violation. Takes agents
-    /// that were built with `--features sabotage`; agent/core/src/sabotage.rs lists the rules
+    /// that were built with `--features sabotage`; libs/core/src/sabotage.rs lists the rules
     #[arg(long)]
     pub sabotage: Option<String>,
     /// Print the faults, workloads and actions, and do nothing

@@ -7,7 +7,7 @@ use std::fmt::Write;
 const HEAD: &str = "\
 # Rules of `pgctl ddl lint`
 
-<!-- Generated from agent/ddl/src/rules; a test keeps it current. To regenerate it:
+<!-- Generated from ctl/ddl/src/rules; a test keeps it current. To regenerate it:
      PGCTL_BLESS=1 cargo test -p ddl --test reference -->
 
 Each rule has a default severity: danger, warning or advice. Rules marked harmless describe safe alternatives, or
