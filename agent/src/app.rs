@@ -2,6 +2,7 @@
 
 mod fences;
 mod health;
+mod integrations;
 mod major_upgrade;
 mod sightings;
 mod state_dir;
@@ -12,14 +13,15 @@ use crate::driver::coordinator::Coordinator;
 use crate::driver::node::{FencingLayers, Node, NodeStartup};
 use crate::driver::supervision::SupervisionService;
 use crate::driver::{
-    Clock, DriverDevices, DriverOverview, DriverServer, announce, certificate, follow_state, node_loop, record_event,
-    passwords, publisher, reporter, take_up_restored, health_monitor,
+    Clock, DriverDevices, DriverOverview, DriverServer, announce, certificate, follow_state, health_monitor,
+    node_loop, passwords, publisher, reporter, resume_wal_supply,
 };
 use crate::guard_command::kill_callback;
 use crate::lease::{self, Fences, Lease};
-use crate::integrations::{HookFiles, Hooks, PoolerEvent, Poolers};
-use crate::server_config::{credentials, member, server_names, server_config};
-use crate::shutdown::{self, StopTrigger, StopTargets, consensus_failed, unexpected_exit_error, release_lease};
+use crate::server_config::{credentials, member, server_config, server_names};
+use crate::shutdown::{
+    self, StopTargets, StopTrigger, consensus_failed, release_lease, unexpected_exit_error,
+};
 use crate::upgrade::{NodeFile, Replaced, UpgradeService, Upgrades};
 use crate::{endpoints, incarnation, notify, telemetry};
 use agent_api::control::ControlService;
@@ -28,16 +30,14 @@ use agent_api::{Authorized, DeferredService, RequestState, listen, take_over};
 use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveService, ArchiveView};
 use agent_consensus::{ConsensusStartup, InitialMember, StartConfig, peer_server};
 use agent_core::cluster::ClusterState;
-use agent_core::decide::node::Effect;
 use agent_core::health::HealthSnapshot;
 use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
 use agent_fencing::kernel_lease::KernelLease;
 use agent_fencing::stonith::Stonith;
 use agent_fencing::{Fencer, ServerControl};
-use agent_ports::hardening;
 use agent_ports::connections::{Connector, accept_authenticated};
-use agent_ports::{Consensus, Overview, SchemaServer, WalCommands};
+use agent_ports::{Consensus, Overview, SchemaServer, WalCommands, hardening};
 use agent_postgres::Instance;
 use agent_rollout::{RolloutService, Rollouts};
 use anyhow::Context;
@@ -324,59 +324,6 @@ impl Agent<'_> {
         result
     }
 
-    /// Starts the hooks, port forwarding, and the virtual IP and PgBouncer tasks.
-    fn start_integrations(
-        &self,
-        node: &Arc<Node>,
-        stop: &watch::Receiver<bool>,
-        tasks: &mut JoinSet<anyhow::Result<()>>,
-    ) {
-        let weak = Arc::downgrade(node);
-        let report = move |error| {
-            drop(
-                weak.upgrade()
-                    .inspect(|node| node.report_effect(Effect::Hooks, error)),
-            )
-        };
-        let files = HookFiles::new(&self.config.node.state_dir, self.file.predecessor.is_some());
-        let hooks = Hooks::start(self.config.hooks.clone(), files, node.consensus.clone(), report);
-        // This is the only initialization, so `set` cannot fail.
-        let _ = node.hooks.set(hooks);
-        major_upgrade::run_effects(self.file, node, stop, tasks);
-        if let Some(addresses) = self
-            .config
-            .addresses
-            .clone()
-            .filter(|_| !self.config.is_witness())
-        {
-            let (serving_node, reporting_node) = (node.clone(), node.clone());
-            let report = move |error| reporting_node.report_effect(Effect::VirtualIp, error);
-            run_task(
-                tasks,
-                addresses.run(move || serving_node.accepts_clients(), report, stop.clone()),
-            );
-        }
-        if !self.config.poolers.is_empty() && !self.config.is_witness() {
-            let weak = Arc::downgrade(node);
-            let on_pooler_event = move |event| match (weak.upgrade(), event) {
-                (Some(node), PoolerEvent::Resumed(after)) => {
-                    let text = format!("PgBouncer clients were paused for {} ms", after.as_millis());
-                    record_event(&node, "pgbouncer-goes-on", text);
-                }
-                (Some(node), PoolerEvent::Health(error)) => node.report_effect(Effect::Poolers, error),
-                (None, _) => {}
-            };
-            let poolers = Arc::new(Poolers::new(
-                self.config.poolers.clone(),
-                node.consensus.clone(),
-                node.lease.clone(),
-                on_pooler_event,
-            ));
-            let _ = node.poolers.set(poolers.clone());
-            run_task(tasks, poolers.run(stop.clone()));
-        }
-    }
-
     /// Builds this node's executor for major upgrades.
     fn upgrades(&self, node: &Arc<Node>) -> Arc<Upgrades> {
         Arc::new(Upgrades {
@@ -430,7 +377,12 @@ impl Agent<'_> {
     ) -> anyhow::Result<(Instance, Fencer)> {
         let config = server_config(self.config, postgres, self.wal_commands(postgres)?);
         let instance = Instance::open(config, credentials(&ClusterState::default()))?;
-        if let Some(old) = self.file.predecessor.as_ref().and_then(|it| it.old_server.clone()) {
+        if let Some(old) = self
+            .file
+            .predecessor
+            .as_ref()
+            .and_then(|it| it.old_server.clone())
+        {
             instance.set_old_server(old);
         }
         if let Some(secret) = &self.connector.trust.credentials {
@@ -532,7 +484,7 @@ impl Agent<'_> {
         }
         // This must precede the first decision, which would otherwise assume that there is no repository.
         if let Some(restores) = restores {
-            take_up_restored(&node, restores.as_ref());
+            resume_wal_supply(&node, restores.as_ref());
             let _ = node.restores.set(restores);
         }
         let name = self.config.node.name.clone();
@@ -561,7 +513,8 @@ impl Agent<'_> {
                 if let Some(state) = state {
                     let initial_credentials = credentials(&state);
                     instance.set_credentials(initial_credentials.clone());
-                    let password_updates = passwords::apply_changes(node.clone(), initial_credentials, stop.clone());
+                    let password_updates =
+                        passwords::apply_changes(node.clone(), initial_credentials, stop.clone());
                     tokio::join!(node_loop::run(node, stop), password_updates);
                 }
             });

@@ -5,7 +5,7 @@ use anyhow::Context;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use trust::{Credentials, Trust, TrustError, Principal};
+use trust::{Credentials, Principal, Trust, TrustError};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 

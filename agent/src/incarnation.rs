@@ -1,8 +1,8 @@
 //! A durable counter of the agent's starts. It distinguishes this start's lease renewals and receipts from those of
 //! earlier ones.
 
-use agent_ports::durable;
 use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::durable;
 use std::fs;
 use std::io;
 use std::path::Path;

@@ -3,7 +3,7 @@
 use agent::config::{self, ConfigError, Loaded};
 use agent::guard_command::GuardArguments;
 use agent::server_config::server_config;
-use agent::upgrade::{PredecessorInfo, NodeFile, Replaced, retire_old_server};
+use agent::upgrade::{NodeFile, PredecessorInfo, Replaced, retire_old_server};
 use agent::{app, container, credentials, telemetry};
 use agent_consensus::store::OpenError;
 use agent_consensus::{CloneError, TooOld};
@@ -120,7 +120,9 @@ fn main() -> ExitCode {
 
 fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
     retire_old_server(&loaded)?;
-    let predecessor = arguments.beside.then(|| PredecessorInfo::apply(&mut loaded.config));
+    let predecessor = arguments
+        .beside
+        .then(|| PredecessorInfo::apply(&mut loaded.config));
     let file = NodeFile {
         path: arguments.config,
         predecessor: predecessor.transpose()?,
@@ -190,7 +192,10 @@ fn exit_code(error: &anyhow::Error) -> ExitCode {
         return ExitCode::from(CloneError::EXIT_CODE);
     }
     let open_error = error.downcast_ref::<OpenError>();
-    let incompatible_state = matches!(open_error, Some(OpenError::TooOld { .. } | OpenError::Newer { .. }));
+    let incompatible_state = matches!(
+        open_error,
+        Some(OpenError::TooOld { .. } | OpenError::Newer { .. })
+    );
     match incompatible_state || error.is::<TooOld>() {
         true => ExitCode::from(TooOld::EXIT_CODE),
         false => ExitCode::FAILURE,

@@ -212,8 +212,10 @@ pub async fn release_lease(node: &Node) {
 /// Removes the kernel lease of a server that has stopped permanently. The expired lease would block the next server on
 /// that port.
 pub(crate) fn remove_kernel_lease(listen: std::net::SocketAddr, state_dir: &std::path::Path) {
-    if let Ok(Some(filter)) = PacketFilter::find(TableId::new(listen, state_dir), Box::new(crate::lease::clock::read))
-        && let Err(error) = filter.remove()
+    if let Ok(Some(filter)) = PacketFilter::find(
+        TableId::new(listen, state_dir),
+        Box::new(crate::lease::clock::read),
+    ) && let Err(error) = filter.remove()
     {
         tracing::warn!(%error, "could not remove the kernel lease of a stopped server");
     }

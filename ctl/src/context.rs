@@ -197,7 +197,9 @@ fn endpoint(given: &str) -> Result<String, Failure> {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.chars().all(plain),
     };
-    let port = port.map_or(Ok(DEFAULT_PORT), |port| port.parse::<u16>().map_err(|_| invalid()))?;
+    let port = port.map_or(Ok(DEFAULT_PORT), |port| {
+        port.parse::<u16>().map_err(|_| invalid())
+    })?;
     if name && port > 0 {
         Ok(format!("{host}:{port}"))
     } else {

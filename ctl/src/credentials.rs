@@ -5,7 +5,7 @@ use crate::failure::Failure;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use trust::{Credentials, Trust, TrustError, Principal};
+use trust::{Credentials, Principal, Trust, TrustError};
 
 const DEFAULT_SECRET_FILE: &str = "/etc/pgctl/cluster.key";
 
@@ -15,7 +15,11 @@ pub fn secret_file_path(given: Option<&Path>, cluster: Option<&str>) -> (PathBuf
     // An invalid context file is reported later, when the endpoints are read from it.
     let from_context = || context::load(cluster).ok()??.secret_file;
     let from_agent_env = || std::env::var_os("PGCTL_SECURITY__SECRET_FILE").map(PathBuf::from);
-    match given.map(Path::to_owned).or_else(from_context).or_else(from_agent_env) {
+    match given
+        .map(Path::to_owned)
+        .or_else(from_context)
+        .or_else(from_agent_env)
+    {
         Some(explicit) => (explicit, true),
         None => (DEFAULT_SECRET_FILE.into(), false),
     }

@@ -110,7 +110,11 @@ impl Failure {
     /// Prints the failure on standard error, and returns the exit code.
     pub fn report(&self) -> ExitCode {
         let advice = match self {
-            Failure::Refused { message, hint: advice, .. } => {
+            Failure::Refused {
+                message,
+                hint: advice,
+                ..
+            } => {
                 eprintln!("pgctl: {}", escape_control(message));
                 advice.as_str()
             }
@@ -118,7 +122,10 @@ impl Failure {
                 eprintln!("pgctl: {}", escape_control(message));
                 ""
             }
-            Failure::Unknown { message, hint: advice } => {
+            Failure::Unknown {
+                message,
+                hint: advice,
+            } => {
                 eprintln!("pgctl: the outcome is unknown: {}", escape_control(message));
                 advice
             }
@@ -180,7 +187,8 @@ mod tests {
 
     #[test]
     fn a_rejected_credential_gets_its_own_hint() {
-        let expired = trust::authentication_error(&std::io::Error::other("CertificateExpired")).expect("a refusal");
+        let expired =
+            trust::authentication_error(&std::io::Error::other("CertificateExpired")).expect("a refusal");
         let tried = ["n1: connection timed out".to_owned(), format!("n2: {expired}")];
         assert!(connection_failure(&tried).1.contains("--secret-file"));
         assert!(connection_failure(&tried[..1]).1.contains("--endpoint"));

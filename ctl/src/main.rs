@@ -7,6 +7,7 @@ mod checks;
 mod cli;
 mod commands;
 mod context;
+mod credentials;
 mod failure;
 mod keyboard;
 mod local_node;
@@ -15,7 +16,6 @@ mod output;
 mod ownership;
 mod pg_tools;
 mod private_output;
-mod credentials;
 mod quantity;
 mod recovery_wait;
 #[cfg(test)]

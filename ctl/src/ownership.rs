@@ -56,7 +56,11 @@ impl LocalCluster {
     ///
     /// # Errors
     /// The owner cannot be read.
-    pub async fn objection(&self, repository: &Repository, line: &IncarnationKey) -> Result<Option<Failure>, Failure> {
+    pub async fn objection(
+        &self,
+        repository: &Repository,
+        line: &IncarnationKey,
+    ) -> Result<Option<Failure>, Failure> {
         let owner = foreign_owner(repository, line, &self.ids)
             .await
             .map_err(repository_failure)?;
@@ -91,7 +95,10 @@ impl LocalCluster {
 ///
 /// # Errors
 /// As described, or one of the two clusters cannot be determined.
-pub async fn check_owner(which: &RepositoryArgs, targets: &[(&Repository, &IncarnationKey)]) -> Result<(), Failure> {
+pub async fn check_owner(
+    which: &RepositoryArgs,
+    targets: &[(&Repository, &IncarnationKey)],
+) -> Result<(), Failure> {
     let Some(local) = LocalCluster::find(which)? else {
         return Ok(());
     };
@@ -110,7 +117,10 @@ impl RepositoryArgs {
     /// As [`RepositoryArgs::open_each`] and [`check_owner`].
     pub async fn open_each_to_change(&self) -> Result<Vec<OpenedRepository>, Failure> {
         let opened = self.open_each().await?;
-        let targets: Vec<_> = opened.iter().map(|it| (&it.repository, &it.incarnation_key)).collect();
+        let targets: Vec<_> = opened
+            .iter()
+            .map(|it| (&it.repository, &it.incarnation_key))
+            .collect();
         check_owner(self, &targets).await?;
         Ok(opened)
     }

@@ -73,7 +73,10 @@ impl OpenedRepository {
             .await
             .map_err(repository_failure)?;
         for error in damaged {
-            eprintln!("pgctl: skipping unreadable backup: {}", escape_control(&error.to_string()));
+            eprintln!(
+                "pgctl: skipping unreadable backup: {}",
+                escape_control(&error.to_string())
+            );
         }
         Ok(found)
     }
@@ -129,8 +132,9 @@ impl RepositoryArgs {
             let listed = names.join(", ");
             repositories.retain(|it| it.name == *name);
             if repositories.is_empty() {
-                let message =
-                    format!("repository \"{name}\" is not configured in \"{config_path}\"; available: {listed}");
+                let message = format!(
+                    "repository \"{name}\" is not configured in \"{config_path}\"; available: {listed}"
+                );
                 return Err(Failure::usage(message));
             }
         }
@@ -170,7 +174,11 @@ impl RepositoryArgs {
         Ok(opened)
     }
 
-    async fn open_one(&self, config: RepositoryConfig, cluster: Option<String>) -> Result<OpenedRepository, Failure> {
+    async fn open_one(
+        &self,
+        config: RepositoryConfig,
+        cluster: Option<String>,
+    ) -> Result<OpenedRepository, Failure> {
         let repository = Repository::open(&config).await.map_err(repository_failure)?;
         let cluster = cluster.ok_or_else(|| {
             Failure::usage(format!(
@@ -178,15 +186,28 @@ impl RepositoryArgs {
                 self.config.display()
             ))
         })?;
-        let incarnations = repository.incarnations(&cluster).await.map_err(repository_failure)?;
+        let incarnations = repository
+            .incarnations(&cluster)
+            .await
+            .map_err(repository_failure)?;
         // After a major upgrade, the cluster has one incarnation per version. Default to this node's.
         let own_id = self.postgres()?.system_id().map(|id| id.to_string());
-        let own_id = own_id.filter(|id| incarnations.iter().any(|incarnation_key| incarnation_key.incarnation() == id));
+        let own_id = own_id.filter(|id| {
+            incarnations
+                .iter()
+                .any(|incarnation_key| incarnation_key.incarnation() == id)
+        });
         if let (None, Some(own_id)) = (&self.incarnation, &own_id) {
             warn_about_newer(own_id, &incarnations);
         }
-        let incarnation_key = match (self.incarnation.as_ref().or(own_id.as_ref()), incarnations.as_slice()) {
-            (Some(id), incarnations) => incarnations.iter().find(|incarnation_key| incarnation_key.incarnation() == id).cloned(),
+        let incarnation_key = match (
+            self.incarnation.as_ref().or(own_id.as_ref()),
+            incarnations.as_slice(),
+        ) {
+            (Some(id), incarnations) => incarnations
+                .iter()
+                .find(|incarnation_key| incarnation_key.incarnation() == id)
+                .cloned(),
             (None, [only]) => Some(only.clone()),
             (None, []) => None,
             (None, several) => {

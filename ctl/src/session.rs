@@ -144,7 +144,10 @@ impl Session {
         loop {
             let mut tried = Attempts::default();
             for endpoint in &self.endpoints {
-                let error = match self.follow_one(endpoint, &open, &mut on_progress, &mut opened).await? {
+                let error = match self
+                    .follow_one(endpoint, &open, &mut on_progress, &mut opened)
+                    .await?
+                {
                     Ok(end) => return Ok(end),
                     Err(error) => error,
                 };
@@ -288,7 +291,8 @@ impl Attempts {
                 hint: "Check \"pgctl status\" and \"pgctl events\" before taking further action.".to_owned(),
             };
         }
-        self.rejection.unwrap_or(Failure::Unreachable { tried: self.lines })
+        self.rejection
+            .unwrap_or(Failure::Unreachable { tried: self.lines })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::errors::refuse;
 use super::request_state::RequestState;
-use agent_core::cluster::{CredentialChange, ClusterState};
+use agent_core::cluster::{ClusterState, CredentialChange};
 use agent_core::time::WallTime;
 use agent_ports::connections::ClientIdentity;
 use proto::control as wire;
@@ -38,7 +38,8 @@ pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
 
 /// Validates a request. Without a cluster secret, an external CA issues the certificates, for any DNS name.
 pub fn change(request: &wire::ChangeAccessRequest, has_secret: bool) -> Result<CredentialChange, Status> {
-    let invalid = |found: String, next: &str| Err(refuse(Code::InvalidArgument, "no-such-access", found, next));
+    let invalid =
+        |found: String, next: &str| Err(refuse(Code::InvalidArgument, "no-such-access", found, next));
     let in_dns_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
     let is_valid_name = match has_secret {
         true => trust::is_credential_name(&request.name),
@@ -97,7 +98,9 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
             "Set \"security.secret_file\" first (docs/security.md).",
         )
     };
-    let caller = visitor.map(|visitor| visitor.caller.clone()).ok_or_else(missing_secret)?;
+    let caller = visitor
+        .map(|visitor| visitor.caller.clone())
+        .ok_or_else(missing_secret)?;
     let file = request_state.secret_file().ok_or_else(missing_secret)?;
     let name = caller.name.ok_or_else(missing_secret)?;
     if name != trust::ANY_NODE {
@@ -132,7 +135,10 @@ pub async fn reachability(request: wire::CheckReachabilityRequest) -> Result<wir
 }
 
 /// Returns the records of this agent's audit log.
-pub async fn audit(records: &Arc<RequestState>, request: wire::GetAuditRequest) -> Result<wire::Audit, Status> {
+pub async fn audit(
+    records: &Arc<RequestState>,
+    request: wire::GetAuditRequest,
+) -> Result<wire::Audit, Status> {
     let limit = match usize::try_from(request.most).unwrap_or(MAX_AUDIT_LIMIT) {
         0 => DEFAULT_AUDIT_LIMIT,
         limit => limit.min(MAX_AUDIT_LIMIT),

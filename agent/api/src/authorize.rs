@@ -1,8 +1,8 @@
 //! Checks the credential, role and size of each request, and writes its audit record.
 
 use super::audit_log::{AuditRecord, STARTED};
-use super::reflection::is_reflection;
 use super::errors::refuse;
+use super::reflection::is_reflection;
 use super::request_state::{AuditDetail, RequestState};
 use super::{arguments, revocation};
 use agent_core::redact;
@@ -88,7 +88,9 @@ where
                     return Ok(status.into_http());
                 }
                 let response = service.call(request).await?;
-                return Ok(response.map(|body| revocation::while_valid(body, request_state, visitor.caller, false)));
+                return Ok(
+                    response.map(|body| revocation::while_valid(body, request_state, visitor.caller, false))
+                );
             }
             let (request, call) = match check_request(request_state, visitor, request).await {
                 Ok(admitted) => admitted,

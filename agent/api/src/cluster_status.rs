@@ -9,12 +9,12 @@ use agent_core::cluster::{
 use agent_core::decide::node::HEALTH_CHECKS;
 use agent_core::ids::NodeId;
 use agent_core::pg::{Lsn, Position};
+use agent_core::probe_results::Disk;
 use agent_core::reason::Reason;
 use agent_core::view::{
     ClusterView, FenceLayer, FenceLayerState, NodeReport, PgObservation, Server, WatchdogReport,
     WatchdogState,
 };
-use agent_core::probe_results::Disk;
 use agent_ports::{Consensus, Overview};
 use proto::control as wire;
 use std::time::Duration;
@@ -157,8 +157,9 @@ impl StatusInputs<'_> {
         };
         let lease = self.report(holder).and_then(|report| report.holder);
         let age = self.overview.report_age(holder);
-        lease.zip(age)
-            .is_some_and(|(lease, age)| lease.epoch == self.state.epoch && lease.gate_open && lease.left > age)
+        lease.zip(age).is_some_and(|(lease, age)| {
+            lease.epoch == self.state.epoch && lease.gate_open && lease.left > age
+        })
     }
 
     fn primary_wal_end(&self) -> Option<Lsn> {
@@ -226,7 +227,8 @@ impl StatusInputs<'_> {
             agent_version: report
                 .map(|report| report.agent_version.clone())
                 .unwrap_or_default(),
-            lease_left_ms: lease.map(|lease| milliseconds(lease.left.saturating_sub(age.unwrap_or_default()))),
+            lease_left_ms: lease
+                .map(|lease| milliseconds(lease.left.saturating_sub(age.unwrap_or_default()))),
             gate_open: lease.map(|lease| lease.gate_open),
             applied_index: report.map(|report| report.applied).unwrap_or_default(),
             disks: pg

@@ -6,16 +6,17 @@
 
 pub use super::control_service::ControlService;
 
-use super::validate_request::{
-    check_failover_allowed, cancels_preparation, previous_result, check_removable, member, validate_new_member, switchover_target,
-};
 use super::control_service::require_upgrade_level;
 use super::explain::{self, EventStream};
-use super::switchover_progress::{Kind, ProgressStream, WatchedRequest, stream_progress};
 use super::request_state::AuditDetail;
-use super::{access, cluster_status, fence, local_server, errors, restarts, settings, site};
+use super::switchover_progress::{Kind, ProgressStream, WatchedRequest, stream_progress};
+use super::validate_request::{
+    cancels_preparation, check_failover_allowed, check_removable, member, previous_result, switchover_target,
+    validate_new_member,
+};
+use super::{access, cluster_status, errors, fence, local_server, restarts, settings, site};
 use agent_core::cluster::{
-    CredentialChange, Command, Member, MemberKind, PlannedSwitchover, UPGRADE_LEVEL, normalize_tag,
+    Command, CredentialChange, Member, MemberKind, PlannedSwitchover, UPGRADE_LEVEL, normalize_tag,
 };
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
@@ -141,7 +142,10 @@ impl Control for ControlService {
     ) -> Result<Response<wire::FailoverRisk>, Status> {
         let state = self.consensus.state();
         let to = member(&state, &request.into_inner().to)?;
-        Ok(Response::new(cluster_status::risk(&state, &self.assess_failover(&state, to))))
+        Ok(Response::new(cluster_status::risk(
+            &state,
+            &self.assess_failover(&state, to),
+        )))
     }
 
     async fn failover(
@@ -221,7 +225,10 @@ impl Control for ControlService {
         &self,
         request: Request<wire::ChangeSettingsRequest>,
     ) -> Result<Response<wire::Settings>, Status> {
-        let by = request.extensions().get::<ClientIdentity>().map(ToString::to_string);
+        let by = request
+            .extensions()
+            .get::<ClientIdentity>()
+            .map(ToString::to_string);
         let wire::ChangeSettingsRequest {
             request,
             version,

@@ -5,7 +5,7 @@ use super::request_state::{AuditDetail, RequestState};
 use agent_core::cluster::{Applied, ClusterState, Command, FailoverRisk, UPGRADE_LEVEL, failover_risk};
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
-use agent_ports::{Consensus, FenceDevices, Overview, LocalServerControl};
+use agent_ports::{Consensus, FenceDevices, LocalServerControl, Overview};
 use proto::control as wire;
 use proto::control::control_server::ControlServer;
 use std::sync::Arc;

@@ -17,7 +17,9 @@ pub(super) fn feature_level(
 ) -> FeatureLevel {
     let reported_level = |node: NodeId| {
         let (_, report) = view.reports.get(&node)?;
-        age(node).is_some_and(|age| age <= REPORT_MAX_AGE).then_some(report.level)
+        age(node)
+            .is_some_and(|age| age <= REPORT_MAX_AGE)
+            .then_some(report.level)
     };
     let newest = state.members.keys().filter_map(|node| reported_level(*node));
     let newest = newest.fold(FEATURE_LEVEL.max(state.level), u64::max);

@@ -1,7 +1,7 @@
 //! Handlers for manual fencing and fence device tests.
 
 use super::validate_request::member;
-use super::{milliseconds, errors};
+use super::{errors, milliseconds};
 use agent_core::cluster::{ClusterState, StonithProof};
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
@@ -94,7 +94,9 @@ pub(super) async fn test(
     let mut turned_off = None;
     if off {
         // Prefer the Raft leader, whose coordinator would operate the device in a real failover.
-        let leader = results.iter().find(|by| reached_device(by) && Some(by.by) == raft_leader);
+        let leader = results
+            .iter()
+            .find(|by| reached_device(by) && Some(by.by) == raft_leader);
         if let Some(by) = leader.or_else(|| results.iter().find(|by| reached_device(by))) {
             turned_off = Some(result(state, &devices.turn_off(node, by.by).await));
         }

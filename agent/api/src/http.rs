@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
-use trust::{OptionalTlsAcceptor, AcceptedStream};
+use trust::{AcceptedStream, OptionalTlsAcceptor};
 
 /// Reads the clocks that a response depends on.
 pub type Clock = Arc<dyn Fn() -> RequestTime + Send + Sync>;

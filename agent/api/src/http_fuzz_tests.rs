@@ -158,7 +158,11 @@ fn survives_corrupt_requests_without_reporting_primary() {
     assert!(slowest < DEADLINE, "{slowest:?}");
     assert_eq!(fixture.send_request("GET", "/primary").0, 503);
     fixture.snapshots.send_replace(Arc::new(primary_snapshot(1_000)));
-    assert_eq!(fixture.send_request("GET", "/primary").0, 200, "a primary must be reported");
+    assert_eq!(
+        fixture.send_request("GET", "/primary").0,
+        200,
+        "a primary must be reported"
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::http::{Clock, HttpLimits, HttpServer};
 use super::listen;
 use agent_core::cluster::{ClusterState, Member, MemberKind};
-use agent_core::health::{HealthSnapshot, HeldLease, RequestTime, Probe};
+use agent_core::health::{HealthSnapshot, HeldLease, Probe, RequestTime};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::{Position, TimelineHistory};
 use agent_core::time::{ClockReading, MonoTime};
@@ -151,8 +151,9 @@ impl HttpFixture {
     }
 
     pub(super) fn send_request(&self, method: &str, target: &str) -> (u16, String) {
-        let response = self
-            .send_raw(format!("{method} {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes());
+        let response = self.send_raw(
+            format!("{method} {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes(),
+        );
         let status = response.split(' ').nth(1).and_then(|code| code.parse().ok());
         (
             status.unwrap_or_else(|| panic!("no status in {response:?}")),
@@ -177,7 +178,9 @@ async fn serves_tls_and_plaintext_on_one_port() {
         std::fs::write(&file, text).expect("written");
         file
     };
-    let tls_acceptor = OptionalTlsAcceptor::open(&write("crt", &certificate), &write("key", &key.serialize_pem())).expect("usable");
+    let tls_acceptor =
+        OptionalTlsAcceptor::open(&write("crt", &certificate), &write("key", &key.serialize_pem()))
+            .expect("usable");
     let fixture = fixture_with_tls(Some(Arc::new(tls_acceptor)), HttpLimits::default());
     let request = b"GET /liveness HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
     assert!(fixture.send_raw(request).starts_with("HTTP/1.1 200"));
@@ -268,7 +271,10 @@ fn garbage_does_not_affect_other_clients() {
         &[0xff; 70_000],
     ] {
         let response = fixture.send_raw(garbage);
-        assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");
+        assert!(
+            response.is_empty() || response.starts_with("HTTP/1.1 4"),
+            "{response}"
+        );
     }
     assert_eq!(fixture.send_request("GET", "/primary").0, 200);
 }

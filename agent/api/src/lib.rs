@@ -3,14 +3,14 @@
 //! This crate depends on the port traits and the core. It never waits for a server and makes no decisions.
 
 mod access;
-mod validate_request;
 mod arguments;
 mod audit_log;
 mod authorize;
+mod cluster_status;
 pub mod control;
 mod control_service;
 mod deferred_service;
-mod cluster_status;
+mod errors;
 mod explain;
 mod feature_level;
 mod fence;
@@ -18,16 +18,16 @@ pub mod http;
 mod listen;
 mod local_server;
 mod procedures;
-mod switchover_progress;
 pub mod reflection;
-mod errors;
+mod request_state;
 mod restarts;
 mod revocation;
 mod settings;
 mod settings_check;
 mod site;
+mod switchover_progress;
+mod validate_request;
 mod visibility;
-mod request_state;
 
 #[cfg(test)]
 mod control_tests;

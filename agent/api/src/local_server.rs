@@ -1,8 +1,8 @@
 //! Requests that only the agent on the target server's node can execute.
 
-use super::validate_request::{previous_result, member};
 use super::control_service::ControlService;
 use super::errors;
+use super::validate_request::{member, previous_result};
 use agent_core::cluster::{Command, PROCEDURE_LEVEL, ProcedureCommand};
 use agent_ports::Consensus;
 use agent_ports::grpc_error::request_id;

@@ -2,7 +2,7 @@
 
 use super::audit_log::AuditLog;
 use super::errors::refuse;
-use agent_core::cluster::{CredentialRegistry, Command};
+use agent_core::cluster::{Command, CredentialRegistry};
 use agent_ports::Consensus;
 use agent_ports::connections::ClientIdentity;
 use proto::control as wire;
@@ -219,7 +219,10 @@ mod tests {
         accesses.revoked.insert("ann".to_owned(), WallTime(7));
         request_state.set_accesses(&accesses);
         assert!(request_state.is_revoked(&ann(5).caller));
-        assert!(request_state.is_revoked(&ann(0).caller), "a credential without an issue time is revoked");
+        assert!(
+            request_state.is_revoked(&ann(0).caller),
+            "a credential without an issue time is revoked"
+        );
         assert!(!request_state.is_revoked(&ann(8).caller));
     }
 
@@ -268,7 +271,10 @@ mod tests {
             at: WallTime(7),
         };
         let changes = AuditDetail::command(&follow_command).0;
-        assert!(changes.contains("follow") && !changes.contains("hidden"), "{changes}");
+        assert!(
+            changes.contains("follow") && !changes.contains("hidden"),
+            "{changes}"
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Handlers for rolling restart requests.
 
-use super::validate_request::{previous_result, member};
 use super::errors;
+use super::validate_request::{member, previous_result};
 use agent_core::cluster::{ClusterState, Command, ProcedureKind, RestartCommand};
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;

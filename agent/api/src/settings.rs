@@ -85,7 +85,10 @@ pub(super) async fn validate_on_server(
 }
 
 /// Applies `assignments` in order and resolves placeholders. Returns the resulting settings and all validation errors.
-pub(super) fn apply_assignments(state: &ClusterState, assignments: &[wire::Assignment]) -> (Settings, Vec<String>) {
+pub(super) fn apply_assignments(
+    state: &ClusterState,
+    assignments: &[wire::Assignment],
+) -> (Settings, Vec<String>) {
     let mut changed = state.settings.clone();
     let mut problems = Vec::new();
     for wire::Assignment { key, value, unset } in assignments {

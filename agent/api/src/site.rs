@@ -1,15 +1,15 @@
 //! Standby clusters: status, and the checks that guard moving writes between two sites.
 
-use super::validate_request::previous_result;
 use super::control_service::ControlService;
 use super::errors::{conflict, invalid};
+use super::validate_request::previous_result;
 use agent_ports::source_conninfo;
 use agent_ports::wall_time;
 
-use agent_core::cluster::{ClusterState, Command, SourceSite, SiteCommand, SitePhase, TARGET_MAX_AGE};
-use agent_core::site_handover::{self, Obstacle};
+use agent_core::cluster::{ClusterState, Command, SiteCommand, SitePhase, SourceSite, TARGET_MAX_AGE};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::Position;
+use agent_core::site_handover::{self, Obstacle};
 use agent_core::view::{ClusterView, Server, StandbyView};
 use proto::control as wire;
 use std::time::{Duration, Instant};
@@ -114,7 +114,10 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     if state.creator.is_some_and(is_running) && receiving_standby(state, &view).is_some_and(is_streaming) {
         verdict = Err(Obstacle::Primary(following.site.to_string()));
     }
-    if let Some((theirs, node)) = positions().max().filter(|(at, _)| site_handover::is_behind(ours, *at)) {
+    if let Some((theirs, node)) = positions()
+        .max()
+        .filter(|(at, _)| site_handover::is_behind(ours, *at))
+    {
         let server = format!("node \"{}\"", state.name_of(node));
         verdict = verdict.and(Err(Obstacle::MissingWal { server, theirs, ours }));
     }

@@ -4,7 +4,7 @@
 //! request has died.
 
 use super::control_service::ControlService;
-use super::{milliseconds, errors, visibility};
+use super::{errors, milliseconds, visibility};
 use agent_core::cluster::{Cause, ClusterState, SwitchoverPhase};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::view::Server;

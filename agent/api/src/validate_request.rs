@@ -3,10 +3,10 @@
 use super::errors;
 use agent_core::cluster::{
     Applied, ClusterState, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, TARGET_MAX_AGE, TargetError,
-    choose_target, check_switchover_target, check_logical_slots,
+    check_logical_slots, check_switchover_target, choose_target,
 };
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::units::{Size, HumanDuration};
+use agent_core::units::{HumanDuration, Size};
 use agent_ports::host_port::HostPort;
 use agent_ports::suggest::closest_match;
 use agent_ports::{Consensus, Overview};
@@ -233,9 +233,10 @@ pub(super) fn check_failover_allowed(
     let bytes = risk
         .bytes
         .map_or_else(|| "an unknown amount".to_owned(), |bytes| Size(bytes).to_string());
-    let span = risk
-        .loss_window
-        .map_or_else(|| "an unknown period".to_owned(), |span| HumanDuration(span).to_string());
+    let span = risk.loss_window.map_or_else(
+        || "an unknown period".to_owned(),
+        |span| HumanDuration(span).to_string(),
+    );
     Err(errors::conflict(
         "data-loss-not-accepted",
         format!("node \"{to}\" may lack acknowledged commits: {bytes} of WAL, written over {span}"),

@@ -69,7 +69,10 @@ impl ArchiveView {
             system_id: state.system_id,
             timeline: state.timeline,
             is_holder,
-            follows: holder.is_some() && !is_holder && pledge <= state.epoch && !state.fenced.contains_key(&me),
+            follows: holder.is_some()
+                && !is_holder
+                && pledge <= state.epoch
+                && !state.fenced.contains_key(&me),
             holder: holder.map(|member| member.peer.clone()),
             peers: peers.map(|member| member.peer.clone()).collect(),
             promotion: state
@@ -78,12 +81,7 @@ impl ArchiveView {
             drill_sql: state.settings.drill_sql.clone(),
             drill_database: state.settings.drill_database.clone(),
             queue_max_bytes: state.settings.wal_queue_max_bytes,
-            running_jobs: state
-                .duties
-                .running
-                .values()
-                .map(|job| job.id.clone())
-                .collect(),
+            running_jobs: state.duties.running.values().map(|job| job.id.clone()).collect(),
             grants: grants.collect(),
         }
     }
@@ -117,7 +115,9 @@ mod tests {
             .into(),
             ..ClusterState::default()
         };
-        let follows = |state: &ClusterState, me, pledge| ArchiveView::from_state(state, NodeId(me), Epoch(pledge)).follows;
+        let follows = |state: &ClusterState, me, pledge| {
+            ArchiveView::from_state(state, NodeId(me), Epoch(pledge)).follows
+        };
         assert!(follows(&state, 2, 5), "a standby");
         assert!(!follows(&state, 2, 6), "it has pledged");
         assert!(!follows(&state, 1, 5), "the holder, promoted or not yet");

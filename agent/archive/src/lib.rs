@@ -1,71 +1,58 @@
-//! WAL and backups into the repositories of the configuration.
+//! Archives WAL and takes backups into the configured repositories.
 //!
-//! The server runs `pgctl-wal` for each file; that asks this room over a Unix socket. Every node archives (`archive_mode =
-//! always`): what a lost primary had received and not archived is in the `pg_wal` of a standby, and that archives it. As a
-//! rule the primary was quicker, and a standby only compares hashes.
+//! The server runs `pgctl-wal` for each file, which calls this crate over a Unix socket. Every node archives
+//! (`archive_mode = always`), so a standby archives the WAL that a lost primary had not. Usually the primary is faster,
+//! and a standby only compares hashes.
 //!
-//! | file | does |
+//! | Module | Contents |
 //! |---|---|
-//! | `command` | what the server is told to run |
-//! | `socket` | answers `pgctl-wal` |
-//! | `push` | one file into every repository, with those that come next looked at ahead |
-//! | `rejected_wal` | a file whose content does not match its name |
-//! | `fetch` | one file for this node's server, from peers or repositories |
-//! | `fetch_policy` | when a standby is helped, and when it is sent back to stream |
-//! | `peers`, `local_wal` | WAL from agent to agent; WAL in this node's own `pg_wal` |
-//! | `ready_queue` | which files the server waits to have archived, and in which order |
-//! | `sight`, `timeline_check` | what of the replicated state counts here; whether WAL lies beyond a fork |
-//! | `repositories`, `repository_ids` | the repositories, opened when they can be; which ones they were |
-//! | `counters`, `discarded_wal` | what was done and what failed; what was let go of because too much waited |
-//! | `backups`, `incremental` | base backups, one at a time; what an incremental one begins with |
-//! | `backup_wal_wait` | whether the WAL that a finished backup needs can still come |
-//! | `dumps`, `directory_dump` | logical dumps; those that several connections write |
-//! | `scheduled_jobs` | scheduled work that the cluster has given to this node |
-//! | `maintenance` | retention, and reading a share of the repositories |
-//! | `drill`, `drill_target` | a restore into scratch space; which backup, and how far |
-//! | `temp_server`, `temp_server_client` | the server that is thrown away; what it is asked, and its WAL |
-//! | `report` | what the cluster is told of all this |
-//! | `standby_restore` | a backup for a node that has no data |
-//! | `restore_in_place`, `recovering` | the whole cluster goes back in time: the plan and `pgctl`'s orders; WAL for the restored server |
-//! | `schedule` | what is due, for `pgctl` |
-//! | `service` | all of this for `pgctl` |
+//! | `wal` | Archiving WAL, and fetching it from repositories and other nodes |
+//! | `backup`, `dump` | Base backups and logical dumps |
+//! | `restore` | Restoring a standby, or the whole cluster in place |
+//! | `drill` | Restore drills on a temporary server |
+//! | `repositories`, `repository_ids` | Opening the repositories; the IDs of those used before |
+//! | `scheduled_jobs`, `schedule`, `maintenance` | Scheduled jobs, including retention and verification |
+//! | `cluster_view`, `report` | The relevant part of the replicated state; this node's report to the cluster |
+//! | `service` | The gRPC service for `pgctl` |
 //!
-//! *Invariant:* nothing here is waited for by the node's loop, the lease or a promotion; it has a runtime of its own.
-//! *Invariant:* a standby's question is answered from memory, and never while its node has pledged or is to be promoted.
-//! *Invariant:* "archived" is said only when every repository has the file, durably; or when an operator's limit was exceeded
-//! and that is known for good; or when the file is invalid and no recovery needs it.
+//! Invariants:
+//!
+//! * The archive has its own runtime. The node loop, the lease and promotions never wait for it.
+//! * A standby's request is answered from memory, and never while its node has pledged or is about to be promoted.
+//! * A file is reported as archived only if every repository has stored it durably, if the operator's queue limit was
+//!   exceeded and that is recorded durably, or if the file is invalid and no recovery needs it.
 
-mod dump;
-mod restore;
 mod backup;
-mod wal;
+mod cluster_view;
 mod drill;
-mod repository_ids;
+mod dump;
 mod maintenance;
 mod report;
 mod repositories;
+mod repository_ids;
+mod restore;
 mod schedule;
 mod scheduled_jobs;
 mod service;
-mod cluster_view;
+mod wal;
 
-pub use wal::command::{socket_path, wal_commands};
-pub use service::ArchiveService;
 pub use cluster_view::ArchiveView;
+pub use service::ArchiveService;
+pub use wal::command::{socket_path, wal_commands};
 
 use agent_core::view::ArchiveReport;
 use agent_ports::connections::Connector;
 use agent_ports::{BackupSource, Consensus};
-use wal::fetch::Fetcher;
-use wal::push::Pusher;
-use restore::recovery_wal::RecoveryWalSource;
 use repositories::RepositorySet;
 use repository::{IncarnationKey, Repository, RepositoryConfig};
+use restore::recovery_wal::RecoveryWalSource;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, watch};
+use wal::fetch::Fetcher;
+use wal::push::Pusher;
 
 /// Blocking threads for file I/O and compression.
 const BLOCKING_THREADS: usize = 6;
@@ -151,7 +138,10 @@ impl Archive {
             .build()?;
         let view: Arc<dyn Fn() -> ArchiveView + Send + Sync> = Arc::new(view);
         let drill_lock = Arc::new(tokio::sync::Mutex::new(()));
-        let (drill_dir, startup_lock) = (drill::temp_server::temp_dir_path(&config), Arc::clone(&drill_lock));
+        let (drill_dir, startup_lock) = (
+            drill::temp_server::temp_dir_path(&config),
+            Arc::clone(&drill_lock),
+        );
         let dump_dir = dump::directory_dump::temp_dir_path(&config);
         runtime.spawn_blocking(move || match os_account::managed::remove_dir_all(&dump_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -182,7 +172,10 @@ impl Archive {
             Arc::clone(&repository_set),
             Arc::clone(&view),
         ));
-        let recovering = Arc::new(RecoveryWalSource::new(Arc::clone(&repository_set), config.data_dir.clone()));
+        let recovering = Arc::new(RecoveryWalSource::new(
+            Arc::clone(&repository_set),
+            config.data_dir.clone(),
+        ));
         runtime.spawn(wal::socket::serve(
             config.socket.clone(),
             config.owner,
@@ -239,12 +232,16 @@ impl Archive {
     ) -> watch::Receiver<ArchiveReport> {
         if let Some(runtime) = self.runtime.handle() {
             runtime.spawn(report::run(Arc::downgrade(self)));
-            runtime.spawn(wal::discarded_wal::run(Arc::downgrade(self), Arc::clone(consensus)));
+            runtime.spawn(wal::discarded_wal::run(
+                Arc::downgrade(self),
+                Arc::clone(consensus),
+            ));
             runtime.spawn(wal::counters::publish_events(
                 Arc::downgrade(self),
                 Arc::clone(consensus),
             ));
-            let end_reporter = restore::recovery_wal::report_unreached_target(Arc::downgrade(self), Arc::clone(consensus));
+            let end_reporter =
+                restore::recovery_wal::report_unreached_target(Arc::downgrade(self), Arc::clone(consensus));
             runtime.spawn(end_reporter);
             for kind in agent_core::cluster::JobKind::ALL {
                 let jobs = scheduled_jobs::JobExecutor {

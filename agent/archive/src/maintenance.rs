@@ -3,7 +3,10 @@
 use super::Archive;
 use agent_core::units::Size;
 use agent_ports::wall_time::stamp;
-use repository::{Error, ExpiryReport, IncarnationKey, Repository, Sample, VerifyReport, expire, repair, predecessors, verify};
+use repository::{
+    Error, ExpiryReport, IncarnationKey, Repository, Sample, VerifyReport, expire, predecessors, repair,
+    verify,
+};
 use std::sync::Arc;
 
 const DAY_MS: i64 = 86_400_000;
@@ -26,7 +29,16 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, String> 
             messages.push(format!("{}: no retention policy", repository.name()));
             continue;
         };
-        let report = match expire(repository, &incarnation, policy, now_ms(), &running_backups, false).await {
+        let report = match expire(
+            repository,
+            &incarnation,
+            policy,
+            now_ms(),
+            &running_backups,
+            false,
+        )
+        .await
+        {
             Ok(report) => report,
             Err(error) => {
                 last_error = Some(error);
@@ -151,7 +163,9 @@ async fn verify_and_repair(
 }
 
 /// Returns the usable repositories, and the error of an unusable one, if any.
-async fn usable_repositories(archive: &Archive) -> Result<(IncarnationKey, Vec<Repository>, Option<Error>), String> {
+async fn usable_repositories(
+    archive: &Archive,
+) -> Result<(IncarnationKey, Vec<Repository>, Option<Error>), String> {
     let incarnation = archive.incarnation_key()?;
     let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
     let repositories = usable.into_iter().map(|opened| opened.plain).collect();

@@ -4,7 +4,7 @@ use super::{Archive, wal::ready_queue};
 use agent_core::time::WallTime;
 use agent_core::view::Recoverable;
 use agent_ports::wall_time::now;
-use repository::{BackupMetadata, Error, GapSearch, Inventory, IncarnationKey, readable_backups, windows};
+use repository::{BackupMetadata, Error, GapSearch, IncarnationKey, Inventory, readable_backups, windows};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -114,7 +114,9 @@ async fn search_gaps(
             let (backups, _) = readable_backups(&opened.plain, &incarnation).await?;
             Ok::<_, Error>((
                 backups,
-                search.inventory(&opened.plain, &incarnation, segment_bytes).await?,
+                search
+                    .inventory(&opened.plain, &incarnation, segment_bytes)
+                    .await?,
             ))
         };
         match listed.await {

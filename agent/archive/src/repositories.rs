@@ -2,8 +2,8 @@
 //! others.
 
 use super::ArchiveConfig;
-use super::repository_ids::RepositoryIds;
 use super::cluster_view::ArchiveView;
+use super::repository_ids::RepositoryIds;
 use agent_ports::wall_time::stamp;
 use futures::future::join_all;
 use repository::{Error, IncarnationKey, Owner, Repository, RepositoryConfig};
@@ -54,7 +54,10 @@ pub(super) struct OpenRepository {
 }
 
 impl RepositorySet {
-    pub(super) fn new(config: &ArchiveConfig, view: Arc<dyn Fn() -> ArchiveView + Send + Sync>) -> RepositorySet {
+    pub(super) fn new(
+        config: &ArchiveConfig,
+        view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    ) -> RepositorySet {
         let slots = config.repositories.iter().map(|config| {
             Arc::new(RepositorySlot {
                 config: config.clone(),
@@ -100,7 +103,8 @@ impl RepositorySet {
             .slots
             .iter()
             .filter(|slot| !excluded.contains(&slot.config.name));
-        let opening = join_all(wanted.map(|slot| slot.open(incarnation, &self.context, OPEN_ANY_TIMEOUT))).await;
+        let opening =
+            join_all(wanted.map(|slot| slot.open(incarnation, &self.context, OPEN_ANY_TIMEOUT))).await;
         let (mut usable, mut last_error) = (Vec::new(), None);
         for opened in opening {
             match opened {
@@ -264,7 +268,11 @@ impl RepositorySlot {
     }
 }
 
-async fn try_open(config: &RepositoryConfig, context: &OpenContext, incarnation: &IncarnationKey) -> Result<OpenRepository, Error> {
+async fn try_open(
+    config: &RepositoryConfig,
+    context: &OpenContext,
+    incarnation: &IncarnationKey,
+) -> Result<OpenRepository, Error> {
     let name = &config.name;
     let id = context.ids.all()?.remove(name);
     let plain = Repository::open_to_write(config, id.as_deref()).await?;
@@ -332,7 +340,10 @@ mod tests {
                 .expect("the machine runs for longer");
             *repositories.slots[0].last_check.lock().expect("no panic") = long_ago;
             *repositories.slots[0].last_error() = None;
-            repositories.open_all(&incarnation).await.map(|opened| opened[0].id().to_owned())
+            repositories
+                .open_all(&incarnation)
+                .await
+                .map(|opened| opened[0].id().to_owned())
         };
         let first = open_id().await.expect("opens");
         std::fs::remove_dir_all(&store).expect("is emptied");
@@ -340,7 +351,12 @@ mod tests {
         while open_id().await.is_ok() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let cached = repositories.usable(&incarnation).await.1.expect("an error").to_string();
+        let cached = repositories
+            .usable(&incarnation)
+            .await
+            .1
+            .expect("an error")
+            .to_string();
         assert_eq!(cached, repositories.rows()[0].2);
         let lost = std::slice::from_ref(&first);
         let (second, _) = reinitialize(&config.repositories[0], lost)

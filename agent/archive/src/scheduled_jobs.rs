@@ -2,9 +2,9 @@
 
 use super::backup::backups::{self, ScheduledBackup};
 use super::maintenance::{self, VerifyOutcome};
-use super::{Archive, drill, dump::dumps, backup::incremental};
+use super::{Archive, backup::incremental, drill, dump::dumps};
 use agent_core::cluster::{
-    ClusterState, Command, DrilledBackup, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, JobStep,
+    ClusterState, Command, DrilledBackup, JobCommand, JobKind, JobOutcome, JobRecord, JobRun, JobStep,
     ProcedureKey, ProcedureKind, StepError, next_job_step,
 };
 use agent_core::time::WallTime;
@@ -175,7 +175,9 @@ fn start_job(
                 earlier_attempts: earlier,
                 extent: scope,
                 meters: meters.clone(),
-                check_claim: Box::new(move || confirm_claim(Arc::clone(&claim_consensus), claimed_job.clone()).boxed()),
+                check_claim: Box::new(move || {
+                    confirm_claim(Arc::clone(&claim_consensus), claimed_job.clone()).boxed()
+                }),
             };
             let records_id = state.level >= 3;
             async move {
@@ -205,7 +207,12 @@ fn start_job(
             let names = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
             let keep = state.settings.dump_keep as usize;
             let jobs = state.settings.dump_jobs;
-            async move { Ok(dumps::run_scheduled(archive, job.id, names, keep, jobs).await?.into()) }.boxed()
+            async move {
+                Ok(dumps::run_scheduled(archive, job.id, names, keep, jobs)
+                    .await?
+                    .into())
+            }
+            .boxed()
         }
         JobKind::Expire => async move { Ok(maintenance::expire_all(archive).await?.into()) }.boxed(),
         JobKind::Verify => {

@@ -1,11 +1,13 @@
 //! The archive's gRPC service, which `pgctl` and the other agents call.
 
 use super::backup::backups::{self, Busy};
-use super::drill::{self, DrillResult};
 use super::drill::drill_target::DrillTarget;
+use super::drill::{self, DrillResult};
 use super::dump::dumps::{self, DumpOptions};
 use super::scheduled_jobs::{self, JobResult};
-use super::{Archive, wal::discarded_wal, restore::restore_in_place, wal::local_wal, wal::ready_queue, schedule};
+use super::{
+    Archive, restore::restore_in_place, schedule, wal::discarded_wal, wal::local_wal, wal::ready_queue,
+};
 use agent_core::cluster::JobKind;
 use agent_core::units::Size;
 use agent_ports::Consensus;
@@ -41,7 +43,9 @@ impl ArchiveService {
     }
 
     /// Requests a backup as a scheduled job, on a node that the cluster chooses.
-    async fn request_backup(&self) -> Result<Response<ReceiverStream<Result<BackupProgress, Status>>>, Status> {
+    async fn request_backup(
+        &self,
+    ) -> Result<Response<ReceiverStream<Result<BackupProgress, Status>>>, Status> {
         if !discarded_wal::request_full_backup(&self.consensus, "by an operator".to_owned()).await {
             return Err(refuse(
                 Code::Unavailable,
@@ -159,7 +163,10 @@ impl Wire for ArchiveService {
         let rate = (max_rate_kb > 0).then_some(max_rate_kb);
         let begin = || {
             let progress = backups::begin(archive, &id, rate, incremental, resume);
-            tokio::spawn(record_manual_backup(progress.clone(), Arc::clone(&self.consensus)));
+            tokio::spawn(record_manual_backup(
+                progress.clone(),
+                Arc::clone(&self.consensus),
+            ));
             progress
         };
         let mut progress = archive.backups.join_or_begin(&id, begin).map_err(|Busy { id }| {
@@ -204,7 +211,11 @@ impl Wire for ArchiveService {
             .repository_set
             .rows()
             .into_iter()
-            .map(|(name, id, last_failure)| RepositoryStatus { name, id, trouble: last_failure });
+            .map(|(name, id, last_failure)| RepositoryStatus {
+                name,
+                id,
+                trouble: last_failure,
+            });
         Ok(Response::new(ArchiveStatus {
             node: archive.config.node.clone(),
             repositories: repositories.collect(),
@@ -246,7 +257,8 @@ impl Wire for ArchiveService {
         &self,
         request: Request<RestoreClusterRequest>,
     ) -> Result<Response<RestoreClusterReply>, Status> {
-        let reply = restore_in_place::handle_request(self.archive.as_ref(), &self.consensus, request.into_inner());
+        let reply =
+            restore_in_place::handle_request(self.archive.as_ref(), &self.consensus, request.into_inner());
         reply.await.map(Response::new)
     }
 
@@ -256,7 +268,11 @@ impl Wire for ArchiveService {
         let DrillRequest { id, random } = request.into_inner();
         let archive = Arc::clone(self.archive()?);
         check_id(&id)?;
-        let target = if random { DrillTarget::Older } else { DrillTarget::Newest };
+        let target = if random {
+            DrillTarget::Older
+        } else {
+            DrillTarget::Newest
+        };
         let rotation = drill::repository_rotation(&archive, &self.consensus.state());
         let (sender, receiver) = mpsc::channel(8);
         let consensus = Arc::clone(&self.consensus);
@@ -337,7 +353,10 @@ impl Wire for ArchiveService {
     }
 
     async fn schedule(&self, _: Request<ScheduleRequest>) -> Result<Response<ScheduleReply>, Status> {
-        Ok(Response::new(schedule::schedule_reply(&self.consensus.state(), stamp())))
+        Ok(Response::new(schedule::schedule_reply(
+            &self.consensus.state(),
+            stamp(),
+        )))
     }
 
     type FetchWalStream = ReceiverStream<Result<WalPiece, Status>>;
@@ -363,7 +382,8 @@ impl Wire for ArchiveService {
         let permit = Arc::clone(&archive.peer_transfers).acquire_owned().await;
         let permit = permit.map_err(|error| Status::unavailable(error.to_string()))?;
         let data_dir = archive.config.data_dir.clone();
-        let reading = tokio::task::spawn_blocking(move || local_wal::read_for_peer(&data_dir, name, system_id));
+        let reading =
+            tokio::task::spawn_blocking(move || local_wal::read_for_peer(&data_dir, name, system_id));
         let found = reading
             .await
             .map_err(|error| Status::internal(error.to_string()))?;

@@ -24,7 +24,9 @@ pub(super) async fn admit(node: &Node, request: &JoinRequest) -> JoinReply {
         }),
         Err(ProposalFailure::Rejected(rejected)) => join_reply::Answer::Refused(rejected.to_string()),
         Err(
-            ProposalFailure::NotLeader { detail, .. } | ProposalFailure::Unknown { detail } | ProposalFailure::Stopped { detail },
+            ProposalFailure::NotLeader { detail, .. }
+            | ProposalFailure::Unknown { detail }
+            | ProposalFailure::Stopped { detail },
         ) => join_reply::Answer::Later(detail),
     };
     JoinReply { answer: Some(answer) }
@@ -67,8 +69,14 @@ async fn assign_node_id(node: &Node, request: &JoinRequest) -> Result<NodeId, Pr
     check_name_is_free(node, existing, request.start_id).await?;
     if is_unclaimed(node, node_id, existing) {
         // Recording the addresses marks the node ID as claimed.
-        node.propose_here(Command::AnnounceMember { node: node_id, member }, PROPOSE_TIMEOUT)
-            .await?;
+        node.propose_here(
+            Command::AnnounceMember {
+                node: node_id,
+                member,
+            },
+            PROPOSE_TIMEOUT,
+        )
+        .await?;
         return Ok(node_id);
     }
     tracing::warn!(name = member.name, old = %node_id, "member has lost its Raft state; assigning a new node ID");

@@ -61,7 +61,12 @@ pub(super) async fn adopt_others(context: &RpcContext, identity: &Identity) {
     }
 }
 
-async fn adopt(context: &RpcContext, identity: &Identity, node_id: NodeId, member: &Member) -> Result<(), String> {
+async fn adopt(
+    context: &RpcContext,
+    identity: &Identity,
+    node_id: NodeId,
+    member: &Member,
+) -> Result<(), String> {
     let request = AdoptRequest {
         cluster_name: context.config.cluster_name.clone(),
         cluster_id: identity.cluster_id.clone(),

@@ -1,6 +1,6 @@
 //! The startup configuration of the consensus layer, and Raft's timing parameters.
 
-use agent_core::cluster::{Member, SourceSite, Settings};
+use agent_core::cluster::{Member, Settings, SourceSite};
 use agent_core::ids::NodeId;
 use agent_core::timing::Timing;
 use agent_ports::connections::Connector;
@@ -163,7 +163,12 @@ mod tests {
         for timing in [RaftTiming::LAN, RaftTiming::WAN] {
             let nodes = (1..=5).map(|id| timing.staggered_for(NodeId(id)));
             let mut windows: Vec<(Duration, Duration)> = nodes
-                .map(|staggered| (staggered.election_max + staggered.election_min, 2 * staggered.election_max))
+                .map(|staggered| {
+                    (
+                        staggered.election_max + staggered.election_min,
+                        2 * staggered.election_max,
+                    )
+                })
                 .collect();
             windows.sort_unstable();
             let slot_width = (timing.election_max - timing.election_min) / 5;

@@ -151,7 +151,9 @@ impl ConsensusHandle {
                 Err(ProposalFailure::Rejected(rejected)) => return Err(ProposeError::Rejected(rejected)),
                 Err(ProposalFailure::Stopped { detail }) => return Err(ProposeError::Stopped { detail }),
                 Err(ProposalFailure::NotLeader { detail, .. }) => last_error = detail,
-                Err(ProposalFailure::Unknown { detail }) if change.is_idempotent() => unknown_outcome = Some(detail),
+                Err(ProposalFailure::Unknown { detail }) if change.is_idempotent() => {
+                    unknown_outcome = Some(detail)
+                }
                 Err(ProposalFailure::Unknown { detail }) => return Err(ProposeError::Unknown { detail }),
             }
             tokio::time::sleep(RETRY_DELAY.min(remaining)).await;
@@ -168,7 +170,12 @@ impl ConsensusHandle {
         }
     }
 
-    async fn forward(&self, leader: NodeId, change: &Change, deadline: Duration) -> Result<Applied, ProposalFailure> {
+    async fn forward(
+        &self,
+        leader: NodeId,
+        change: &Change,
+        deadline: Duration,
+    ) -> Result<Applied, ProposalFailure> {
         let not_leader = |detail: String| ProposalFailure::NotLeader { leader: None, detail };
         let Some(address) = address_of(&self.node, leader) else {
             return Err(not_leader(format!(
@@ -219,9 +226,11 @@ impl ConsensusHandle {
             Err(error @ (CallError::Unreachable { .. } | CallError::Refused { .. })) => {
                 Err(not_leader(error.to_string()))
             }
-            Err(error @ (CallError::Timeout { .. } | CallError::Broken { .. })) => Err(ProposalFailure::Unknown {
-                detail: error.to_string(),
-            }),
+            Err(error @ (CallError::Timeout { .. } | CallError::Broken { .. })) => {
+                Err(ProposalFailure::Unknown {
+                    detail: error.to_string(),
+                })
+            }
         }
     }
 }

@@ -3,8 +3,8 @@
 use super::store::{self, OpenError};
 use agent_core::cluster::Member;
 use agent_core::ids::NodeId;
-use agent_ports::durable;
 use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::durable;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -190,7 +190,10 @@ mod tests {
         let identity_store = IdentityStore::open(dir.path(), "n1").expect("opens");
         assert_eq!(identity_store.get(), None);
         identity_store.assign(identity("a", 1)).await.expect("first");
-        identity_store.assign(identity("a", 1)).await.expect("the same again");
+        identity_store
+            .assign(identity("a", 1))
+            .await
+            .expect("the same again");
         assert!(matches!(
             identity_store.assign(identity("b", 1)).await,
             Err(IdentityError::AlreadyAssigned(_))

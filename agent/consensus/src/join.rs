@@ -87,7 +87,12 @@ enum NextStep {
 }
 
 /// Decides the next step from the replies. It is pure, so that each case can be tested.
-fn next_step(config: &StartConfig, members: &[InitialMember], members_hash: &str, answers: &Answers) -> NextStep {
+fn next_step(
+    config: &StartConfig,
+    members: &[InitialMember],
+    members_hash: &str,
+    answers: &Answers,
+) -> NextStep {
     let me = &config.member.name;
     let mut reasons = Vec::new();
     let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -132,7 +137,8 @@ fn next_step(config: &StartConfig, members: &[InitialMember], members_hash: &str
                 "node \"{}\" has a different member list: it has {}, this node has {}",
                 member.name,
                 format_members(
-                    hello.members
+                    hello
+                        .members
                         .iter()
                         .map(|other| (&other.name, &other.peer, other.witness))
                 ),

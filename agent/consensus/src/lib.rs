@@ -39,8 +39,8 @@ mod startup;
 mod state_machine;
 pub mod store;
 mod supervisor;
-mod version_check;
 pub mod types;
+mod version_check;
 mod wire;
 
 pub use channels::{CallError, MAX_MESSAGE_BYTES, PeerChannels};

@@ -72,9 +72,11 @@ async fn reconcile_once(node: &Node) -> Result<bool, ProposalFailure> {
     let state = node.view.state();
     for step in pending_steps(&state, &metrics) {
         let done = match step {
-            MembershipStep::FinishJointChange => change(node, &metrics, ChangeMembers::AddVoterIds(BTreeSet::new()))
-                .await
-                .map(|()| true)?,
+            MembershipStep::FinishJointChange => {
+                change(node, &metrics, ChangeMembers::AddVoterIds(BTreeSet::new()))
+                    .await
+                    .map(|()| true)?
+            }
             MembershipStep::Remove { node: removed } => {
                 let is_voter = metrics
                     .membership_config
@@ -149,7 +151,8 @@ fn caught_up(metrics: &RaftMetrics<RaftTypes>, node: NodeId) -> bool {
         .as_ref()
         .and_then(|by_node| by_node.get(&node.0))
         .and_then(Option::as_ref);
-    matched.is_some_and(|matched| matched.index + MAX_LEARNER_LAG >= metrics.last_log_index.unwrap_or_default())
+    matched
+        .is_some_and(|matched| matched.index + MAX_LEARNER_LAG >= metrics.last_log_index.unwrap_or_default())
 }
 
 /// Returns the reply of the agent at `member`'s address, if that agent belongs to this cluster.
@@ -158,11 +161,7 @@ pub(super) async fn hello(node: &Node, member: &Member) -> Option<HelloReply> {
         cluster_name: node.cluster_name.clone(),
         from: node.identity.name.clone(),
     };
-    let reply = node
-        .channels
-        .hello(&member.peer, hello, HELLO_TIMEOUT)
-        .await
-        .ok();
+    let reply = node.channels.hello(&member.peer, hello, HELLO_TIMEOUT).await.ok();
     reply.filter(|reply| reply.cluster_id == node.identity.cluster_id)
 }
 

@@ -5,9 +5,9 @@ use super::clone_check::SightingSource;
 use super::identity::Identity;
 use super::state_machine::StateView;
 use super::store::DiskHealth;
-use super::version_check::TooOld;
 use super::types::{Proposal, Raft, RaftTypes};
-use agent_core::cluster::{Applied, Command, Membership, SourceSite, Rejected, Settings};
+use super::version_check::TooOld;
+use agent_core::cluster::{Applied, Command, Membership, Rejected, Settings, SourceSite};
 use agent_core::ids::NodeId;
 use agent_core::units::HumanDuration;
 use openraft::async_runtime::WatchReceiver;
@@ -167,7 +167,11 @@ impl Node {
     }
 
     /// Proposes `command` and waits until it is applied. This node must be the Raft leader.
-    pub async fn propose_here(&self, command: Command, deadline: Duration) -> Result<Applied, ProposalFailure> {
+    pub async fn propose_here(
+        &self,
+        command: Command,
+        deadline: Duration,
+    ) -> Result<Applied, ProposalFailure> {
         if let Some(detail) = self.stopped() {
             return Err(ProposalFailure::Stopped { detail });
         }
@@ -198,7 +202,9 @@ impl Node {
 }
 
 /// Converts an openraft error into the outcome of the proposal.
-pub(super) fn to_proposal_failure(error: RaftError<RaftTypes, ClientWriteError<RaftTypes>>) -> ProposalFailure {
+pub(super) fn to_proposal_failure(
+    error: RaftError<RaftTypes, ClientWriteError<RaftTypes>>,
+) -> ProposalFailure {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => forward.into(),
         // The membership change is no longer valid. Nothing was written.

@@ -7,7 +7,7 @@
 use super::config::RaftTiming;
 use super::membership::best_successor;
 use super::network::Network;
-use super::node::{RaftInstance, Node};
+use super::node::{Node, RaftInstance};
 use super::startup::StartError;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{LogContent, LogStore};
@@ -110,7 +110,8 @@ impl TimingUpdater {
         if outdated_for > LEADER_RESTART_DELAY + TRANSFER_TIMEOUT {
             return Some(wanted);
         }
-        if let Some(to) = best_successor(&metrics, node.id()).filter(|_| outdated_for > LEADER_RESTART_DELAY) {
+        if let Some(to) = best_successor(&metrics, node.id()).filter(|_| outdated_for > LEADER_RESTART_DELAY)
+        {
             // If this fails, the restart costs an election.
             drop(tokio::time::timeout(TRANSFER_TIMEOUT, node.raft().trigger().transfer_leader(to.0)).await);
         }

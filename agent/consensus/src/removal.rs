@@ -61,7 +61,10 @@ pub(super) async fn leave_group_then(
     loop {
         let metrics = node.metrics();
         let state = node.view.state();
-        (*state).clone().apply(&command).map_err(ProposalFailure::Rejected)?;
+        (*state)
+            .clone()
+            .apply(&command)
+            .map_err(ProposalFailure::Rejected)?;
         let group = &metrics.membership_config;
         let is_applied = *group.log_id() <= metrics.last_applied;
         if !is_applied || group.membership().get_joint_config().len() > 1 {
@@ -95,7 +98,11 @@ pub(super) async fn leave_group_then(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let applied = node.propose_here(command, deadline).await?;
-    if let Some(member) = before.members.get(&leaving).filter(|_| responding.contains(&leaving)) {
+    if let Some(member) = before
+        .members
+        .get(&leaving)
+        .filter(|_| responding.contains(&leaving))
+    {
         // The node receives the log as a learner for as long as the lock is held. Older agents report no members.
         let notified = async {
             while let Some(reply) = hello(node, member).await

@@ -141,13 +141,17 @@ impl RaftRpc {
             founding_members,
             founder: false,
         };
-        context.identity_store.assign(identity).await.map_err(|error| match error {
-            IdentityError::AlreadyAssigned(_) => format!(
-                "{error}; if the bootstrap of that cluster never completed because its first node lost \
+        context
+            .identity_store
+            .assign(identity)
+            .await
+            .map_err(|error| match error {
+                IdentityError::AlreadyAssigned(_) => format!(
+                    "{error}; if the bootstrap of that cluster never completed because its first node lost \
                  its state, stop all agents, move their state directories aside and restart them"
-            ),
-            IdentityError::Io { .. } => error.to_string(),
-        })
+                ),
+                IdentityError::Io { .. } => error.to_string(),
+            })
     }
 
     /// Admits a node, or forwards its request to the Raft leader.
@@ -206,11 +210,13 @@ impl RaftRpc {
         let node = self.check_route(request.route.as_ref())?;
         node.last_append.send_replace(Some(std::time::Instant::now()));
         let vote = wire::decode_vote(wire::required(request.vote, "vote")?)?;
-        let entries: Result<Vec<_>, WireError> = request.entries.into_iter().map(wire::decode_entry).collect();
+        let entries: Result<Vec<_>, WireError> =
+            request.entries.into_iter().map(wire::decode_entry).collect();
         let rpc = AppendEntriesRequest {
             vote,
             prev_log_id: request.previous.map(wire::decode_log_id).transpose()?,
-            entries: entries.map_err(|error| reject_undecodable(&node, request.route.as_ref(), &vote, error))?,
+            entries: entries
+                .map_err(|error| reject_undecodable(&node, request.route.as_ref(), &vote, error))?,
             leader_commit: request.leader_commit.map(wire::decode_log_id).transpose()?,
         };
         use peer::append_reply::Outcome;
@@ -475,7 +481,10 @@ pub(super) async fn apply_as_leader(
         Change::AddMember { request, member } => membership::add_as_leader(node, request, member, deadline)
             .await
             .map(|node_id| Applied::Member { node: node_id }),
-        Change::RemoveMember { request, node: leaving } => removal::remove_as_leader(node, request, leaving, deadline)
+        Change::RemoveMember {
+            request,
+            node: leaving,
+        } => removal::remove_as_leader(node, request, leaving, deadline)
             .await
             .map(|()| Applied::Done),
     }

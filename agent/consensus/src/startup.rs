@@ -5,7 +5,7 @@ use super::channels::PeerChannels;
 use super::clone_check::{self, CloneError};
 use super::config::{InitialMember, RaftTiming, StartConfig};
 use super::handle::ConsensusHandle;
-use super::identity::{self, Identity, IdentityStore, IdentityError};
+use super::identity::{self, Identity, IdentityError, IdentityStore};
 use super::join;
 use super::membership;
 use super::network::Network;
@@ -16,8 +16,8 @@ use super::rpc::RaftRpc;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{Directory, LogStore, OpenError, SNAPSHOT_FILE, StateDir};
 use super::supervisor::{self, RaftHealth};
-use super::version_check;
 use super::types::RaftNode;
+use super::version_check;
 use super::wire::WireError;
 use agent_core::cluster::Membership;
 use std::collections::BTreeMap;
@@ -75,7 +75,10 @@ impl ConsensusStartup {
     }
 
     /// Like [`ConsensusStartup::open`], with the log and snapshot in `directory`, which a test can make slow or faulty.
-    pub fn open_in(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusStartup, OpenError> {
+    pub fn open_in(
+        config: StartConfig,
+        directory: Box<dyn Directory>,
+    ) -> Result<ConsensusStartup, OpenError> {
         let state_dir = config.state_dir.clone();
         let context = ConsensusStartup::load(config, directory).map_err(|error| match error {
             OpenError::TooOld { path, what } => OpenError::TooOld {

@@ -4,7 +4,7 @@
 //! [`ClusterState::apply`] rejects an invalid command, which never stops a node.
 
 use super::store::DiskJobs;
-use super::types::{ApplyResult, PgctlRaftTypes, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership};
+use super::types::{ApplyResult, LogId, Payload, PgctlRaftTypes, Snapshot, SnapshotMeta, StoredMembership};
 use super::wire;
 use agent_core::cluster::ClusterState;
 use futures::{Stream, StreamExt};
@@ -164,7 +164,9 @@ impl<C: PgctlRaftTypes> RaftStateMachine<C> for StateMachine {
             let (entry, responder) = item?;
             let answer = match entry.payload {
                 Payload::Blank => ApplyResult(None),
-                Payload::Normal(proposal) => ApplyResult(Some(Arc::make_mut(&mut self.state).apply(&proposal.0))),
+                Payload::Normal(proposal) => {
+                    ApplyResult(Some(Arc::make_mut(&mut self.state).apply(&proposal.0)))
+                }
                 Payload::Membership(membership) => {
                     let sets: Vec<_> = membership
                         .get_joint_config()
@@ -198,8 +200,8 @@ impl<C: PgctlRaftTypes> RaftStateMachine<C> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
-        let state =
-            wire::decode_state(&snapshot).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        let state = wire::decode_state(&snapshot)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         self.snapshots
             .store(Snapshot {
                 meta: meta.clone(),

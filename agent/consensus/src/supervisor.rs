@@ -100,7 +100,8 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
         let offered_lately = offered.is_some_and(|at| at.elapsed() < TRANSFER_INTERVAL);
         if slow > SLOW_WRITE_THRESHOLD && !offered_lately && transfer_for_slow_disk(&node, slow).await {
             offered = Some(Instant::now());
-        } else if moved_off_primary.is_none_or(|at| at.elapsed() > MOVE_OFF_PRIMARY_INTERVAL) && move_leadership_off_primary(&node).await
+        } else if moved_off_primary.is_none_or(|at| at.elapsed() > MOVE_OFF_PRIMARY_INTERVAL)
+            && move_leadership_off_primary(&node).await
         {
             moved_off_primary = Some(Instant::now());
         }
@@ -111,7 +112,8 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
 /// transfer was requested.
 async fn move_leadership_off_primary(node: &Node) -> bool {
     let (state, metrics) = (node.view.state(), node.metrics());
-    let is_settled = state.promotion.is_some() && state.switchover.is_none() && !state.has_multiple_sync_rules();
+    let is_settled =
+        state.promotion.is_some() && state.switchover.is_none() && !state.has_multiple_sync_rules();
     let applies = metrics.state == ServerState::Leader
         && state.holder == Some(node.id())
         && state.settings.timing.promise() < ELECTION_TIME;

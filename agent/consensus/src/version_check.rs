@@ -88,7 +88,12 @@ mod tests {
             "{message}"
         );
         assert!(found().understood_by("").to_string().contains("pgctl version"));
-        assert!(found().understood_by(OWN_VERSION).to_string().contains("newer build"));
+        assert!(
+            found()
+                .understood_by(OWN_VERSION)
+                .to_string()
+                .contains("newer build")
+        );
     }
 
     #[test]

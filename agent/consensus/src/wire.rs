@@ -3,11 +3,11 @@
 //! Input is never trusted. A missing or invalid field yields a [`WireError`], never a panic or a default value that
 //! could be mistaken for a vote.
 
-use super::version_check::TooOld;
 use super::types::{
     Entry, LeaderId, LogId, Membership, Payload, Proposal, RaftNode, Snapshot, SnapshotMeta,
     StoredMembership, Vote,
 };
+use super::version_check::TooOld;
 use agent_core::cluster::{ClusterState, Command, FEATURE_LEVEL};
 use proto::peer;
 use serde::Deserialize;
@@ -190,7 +190,9 @@ pub(super) fn encode_entry(entry: &Entry) -> peer::Entry {
     let payload = match &entry.payload {
         Payload::Blank => None,
         Payload::Normal(proposal) => Some(peer::entry::Payload::Command(to_json(&proposal.0))),
-        Payload::Membership(membership) => Some(peer::entry::Payload::Membership(encode_membership(membership))),
+        Payload::Membership(membership) => {
+            Some(peer::entry::Payload::Membership(encode_membership(membership)))
+        }
     };
     peer::Entry {
         id: Some(encode_log_id(&entry.log_id)),
@@ -202,7 +204,9 @@ pub(super) fn decode_entry(message: peer::Entry) -> Result<Entry, WireError> {
     let payload = match message.payload {
         None => Payload::Blank,
         Some(peer::entry::Payload::Command(json)) => Payload::Normal(Proposal(decode_command(&json)?)),
-        Some(peer::entry::Payload::Membership(membership)) => Payload::Membership(decode_membership(membership)?),
+        Some(peer::entry::Payload::Membership(membership)) => {
+            Payload::Membership(decode_membership(membership)?)
+        }
     };
     Ok(Entry {
         log_id: decode_log_id(required(message.id, "log entry ID")?)?,
@@ -217,7 +221,9 @@ pub(super) fn encode_stored_membership(stored: &StoredMembership) -> peer::Store
     }
 }
 
-pub(super) fn decode_stored_membership(message: peer::StoredMembership) -> Result<StoredMembership, WireError> {
+pub(super) fn decode_stored_membership(
+    message: peer::StoredMembership,
+) -> Result<StoredMembership, WireError> {
     let membership = decode_membership(required(message.membership, "membership")?)?;
     Ok(StoredMembership::new(
         message.id.map(decode_log_id).transpose()?,
@@ -332,7 +338,10 @@ mod tests {
             assert!(matches!(read, Err(WireError::TooOld(_))), "{command}: {read:?}");
         }
         let state = format!("{{\"level\":{newer},\"members\":\"in another form\"}}");
-        assert!(matches!(decode_state(state.as_bytes()), Err(WireError::TooOld(_))));
+        assert!(matches!(
+            decode_state(state.as_bytes()),
+            Err(WireError::TooOld(_))
+        ));
         let mine = ClusterState {
             level: FEATURE_LEVEL,
             ..ClusterState::default()

@@ -1,17 +1,17 @@
 //! The traits (ports) between the agent's crates, and the host services that all of them use.
 
+pub mod checksummed;
+pub mod connections;
 pub mod durable;
 pub mod failpoint;
+pub mod grpc_error;
 pub mod hardening;
 pub mod host_port;
-pub mod connections;
 pub mod resolver;
-pub mod suggest;
-pub mod source_conninfo;
-pub mod grpc_error;
-pub mod checksummed;
 pub mod secrets;
 pub mod service_manager;
+pub mod source_conninfo;
+pub mod suggest;
 mod traits;
 pub mod wall_time;
 

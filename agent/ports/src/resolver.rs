@@ -63,7 +63,9 @@ impl Default for AddressCache {
     /// Returns the process-wide cache, which uses the operating system's resolver.
     fn default() -> AddressCache {
         static SYSTEM: OnceLock<AddressCache> = OnceLock::new();
-        SYSTEM.get_or_init(|| AddressCache::new(Arc::new(SystemResolver))).clone()
+        SYSTEM
+            .get_or_init(|| AddressCache::new(Arc::new(SystemResolver)))
+            .clone()
     }
 }
 
@@ -146,7 +148,10 @@ impl AddressCache {
 impl Entry {
     fn is_due(&self, max_age: Duration, now: Instant) -> bool {
         let stale = self.last.is_none_or(|(_, finished)| now - finished >= max_age);
-        let recent_lookup = self.in_progress.iter().any(|started_at| now - *started_at < LOOKUP_TIMEOUT);
+        let recent_lookup = self
+            .in_progress
+            .iter()
+            .any(|started_at| now - *started_at < LOOKUP_TIMEOUT);
         stale && !recent_lookup && self.in_progress.len() < MAX_LOOKUPS_PER_NAME
     }
 }
@@ -165,7 +170,9 @@ impl Shared {
 
     fn store_result(&self, name: &str, started_at: Instant, found: io::Result<Vec<SocketAddr>>) {
         let mut entries = self.lock();
-        let Some(entry) = entries.get_mut(name) else { return };
+        let Some(entry) = entries.get_mut(name) else {
+            return;
+        };
         entry.in_progress.retain(|other| *other != started_at);
         // A hung lookup may finish after one that started later.
         if entry.last.is_none_or(|(newest, _)| started_at >= newest) {
@@ -215,5 +222,5 @@ fn format_addresses(addresses: &[SocketAddr]) -> String {
 }
 
 #[cfg(test)]
-#[path = "names_tests.rs"]
+#[path = "resolver_tests.rs"]
 mod tests;

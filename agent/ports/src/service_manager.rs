@@ -66,7 +66,10 @@ fn systemctl(arguments: &[&str]) -> Option<String> {
         .spawn()
         .inspect_err(|error| tracing::warn!(%error, "could not run systemctl"))
         .ok()?;
-    let reply = child.stdout.take().and_then(|output| read_all(output, SYSTEMCTL_TIMEOUT));
+    let reply = child
+        .stdout
+        .take()
+        .and_then(|output| read_all(output, SYSTEMCTL_TIMEOUT));
     if reply.is_none() {
         tracing::warn!(
             arguments = arguments.join(" "),

@@ -107,7 +107,9 @@ fn forwarded_options(options: &Options) -> Result<BTreeMap<String, String>, Stri
             }
             _ => format!(
                 "valid options are {}",
-                [&CORE_OPTIONS[..], &TLS_OPTIONS[..], &EXTRA_OPTIONS[..]].concat().join(", ")
+                [&CORE_OPTIONS[..], &TLS_OPTIONS[..], &EXTRA_OPTIONS[..]]
+                    .concat()
+                    .join(", ")
             ),
         };
         return Err(format!(

@@ -1,14 +1,14 @@
 //! The interfaces between the agent's crates. They are traits, so that none of these crates depends on another.
 
 use agent_core::cluster::{
-    Applied, ClusterState, Command, Member, Membership, SourceSite, Rejected, RestoreTarget, ServerSettings,
+    Applied, ClusterState, Command, Member, Membership, Rejected, RestoreTarget, ServerSettings, SourceSite,
 };
 use agent_core::decide::node::RestorableBackup;
-use agent_core::site_handover::RemoteServer;
 use agent_core::health::LogWriteLatency;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_core::reason::Reason;
+use agent_core::site_handover::RemoteServer;
 use agent_core::units::HumanDuration;
 use agent_core::view::ClusterView;
 use futures::future::BoxFuture;
@@ -202,9 +202,18 @@ pub struct RestoreDestination {
 /// Restores backups from the repositories to this node.
 pub trait Restores: Send + Sync + 'static {
     /// Returns the latest complete backup with this system identifier and major version, if any.
-    fn newest(&self, system_id: SystemId, major: u32) -> BoxFuture<'_, Result<Option<RestorableBackup>, String>>;
+    fn newest(
+        &self,
+        system_id: SystemId,
+        major: u32,
+    ) -> BoxFuture<'_, Result<Option<RestorableBackup>, String>>;
     /// Writes the files of a backup, or resumes an interrupted restore to the same destination.
-    fn restore(&self, system_id: SystemId, id: String, destination: RestoreDestination) -> BoxFuture<'_, Result<(), String>>;
+    fn restore(
+        &self,
+        system_id: SystemId,
+        id: String,
+        destination: RestoreDestination,
+    ) -> BoxFuture<'_, Result<(), String>>;
     /// Plans a recovery to `target`. Fails with the reason if the target is unreachable.
     fn plan(
         &self,

@@ -22,9 +22,10 @@ mod server;
 mod sql;
 mod wal;
 
-pub use backup::base_backup_stream::{BaseBackupStream, BaseBackupOptions};
+pub use backup::base_backup_stream::{BaseBackupOptions, BaseBackupStream};
 pub use config::{
-    Credentials, InstanceConfig, OverriddenSetting, Recovery, RewindReport, ServerConf, SlotView, StopMode, Stopped,
+    Credentials, InstanceConfig, OverriddenSetting, Recovery, RewindReport, ServerConf, SlotView, StopMode,
+    Stopped,
 };
 pub use configuration::check::rejected_settings;
 pub use configuration::conf_text::{quote_name, sql_literal, write_conninfo};
@@ -32,15 +33,15 @@ pub use configuration::hba::{PREVIEW_MARK, UPGRADE_ROLE};
 pub use data_directory::volumes::reject_empty_mount_point;
 pub use error::PgError;
 pub use instance::Instance;
-pub use major_upgrade::pg_upgrade::{ConversionProgress, Successor};
 pub use major_upgrade::inherit_config::OldServer;
+pub use major_upgrade::pg_upgrade::{ConversionProgress, Successor};
 pub use processes::binaries::{SUPPORTED_MAJORS, find_binaries};
 pub use processes::kill::{KillFailed, KillReport, TreeKiller};
 pub use processes::proc_table::process_start_time;
 pub use processes::program_progress::while_program_works;
 pub use replication::slots::{SLOT_PREFIX, UPGRADE_SLOT_PREFIX};
-pub use sql::health_probe::{ProbeOutcome, CommitProbe, SessionProbe};
+pub use sql::health_probe::{CommitProbe, ProbeOutcome, SessionProbe};
 pub use sql::roles::upgrade_role_sql;
 pub use sql::session::{NO_TIMEOUT, Session};
 pub use wal::wal_backlog::Backlog;
-pub use wal::wal_location::{recorded_wal_location, external_wal_dir};
+pub use wal::wal_location::{external_wal_dir, recorded_wal_location};

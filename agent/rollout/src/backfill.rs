@@ -5,11 +5,14 @@
 
 use super::job::{Job, StepFailure};
 use super::ledger::{self, Entry};
-use super::lock_monitor;
 use super::load;
+use super::lock_monitor;
 use super::sql::{Db, field, name, regclass_sql};
 use agent_core::cluster::{RolloutStep, StepReport};
-use agent_core::rollout::{INITIAL_BATCH_ROWS, MIN_BATCH_ROWS, SqlErrorClass, next_batch_size, retry_delay_ms, throttle_reason, classify_sqlstate};
+use agent_core::rollout::{
+    INITIAL_BATCH_ROWS, MIN_BATCH_ROWS, SqlErrorClass, classify_sqlstate, next_batch_size, retry_delay_ms,
+    throttle_reason,
+};
 use std::time::{Duration, Instant};
 
 /// How long a batch may wait for row locks. Other sessions wait for the backfill for at most one batch.
@@ -38,7 +41,9 @@ struct PrimaryKey {
 impl PrimaryKey {
     async fn load(worker: &Db, table: &str) -> Result<PrimaryKey, StepFailure> {
         let table_name = table.strip_prefix("ONLY ").unwrap_or(table);
-        let oid: u32 = worker.query_number(&format!("SELECT {}::oid", regclass_sql(table_name))).await?;
+        let oid: u32 = worker
+            .query_number(&format!("SELECT {}::oid", regclass_sql(table_name)))
+            .await?;
         if oid == 0 {
             return Err(StepFailure::Rejected(format!("table {table} does not exist")));
         }
@@ -198,7 +203,13 @@ fn elapsed_ms(since: Instant) -> u64 {
 
 /// Records the table's current maximum key in the ledger, followed by the current time. All batches use that time in
 /// place of `now()`.
-async fn begin(job: &Job, number: u32, worker: &Db, key: &PrimaryKey, spec: BackfillSpec<'_>) -> Result<Entry, StepFailure> {
+async fn begin(
+    job: &Job,
+    number: u32,
+    worker: &Db,
+    key: &PrimaryKey,
+    spec: BackfillSpec<'_>,
+) -> Result<Entry, StepFailure> {
     let bound = format!(
         "SELECT {} || (pg_catalog.to_json(pg_catalog.now()) #>> '{{}}') FROM {} ORDER BY {} LIMIT 1",
         key.as_texts(),

@@ -62,7 +62,10 @@ pub(super) async fn revert_statement(job: &Job, rejected_step: u32) -> Result<Op
     }
     for number in first..rejected_step {
         if !job.step(number)?.can_be_undone() {
-            return Err(StepFailure::Rejected(format!("step {} cannot be undone", number + 1)));
+            return Err(StepFailure::Rejected(format!(
+                "step {} cannot be undone",
+                number + 1
+            )));
         }
     }
     for number in (first..rejected_step).rev() {
@@ -112,7 +115,9 @@ async fn revert_step(job: &Job, number: u32) -> Result<(), StepFailure> {
                 );
                 if let Some(name) = worker.query_text(&find_index).await? {
                     let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS {name}");
-                    lock_monitor::measure_stall(&agent, worker.pid, worker.run(&drop)).await.0?;
+                    lock_monitor::measure_stall(&agent, worker.pid, worker.run(&drop))
+                        .await
+                        .0?;
                 }
                 worker.rows(&ledger::delete_sql(job, number)).await?;
             }

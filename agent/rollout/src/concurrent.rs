@@ -6,9 +6,9 @@
 use super::job::{Job, StepFailure};
 use super::ledger;
 use super::lock_monitor;
-use super::step_state::{self, IndexState, IndexSpec};
 use super::lock_queue::LockQueue;
 use super::sql::{Db, field};
+use super::step_state::{self, IndexSpec, IndexState};
 use agent_core::cluster::{RolloutStep, StepClass, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::SqlError;
@@ -130,16 +130,21 @@ async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork
                 )));
             }
         },
-        StepClass::DropIndex { index, .. } if step_state::exists(worker, index).await? => RemainingWork::Run(sql),
+        StepClass::DropIndex { index, .. } if step_state::exists(worker, index).await? => {
+            RemainingWork::Run(sql)
+        }
         StepClass::DropIndex { .. } => RemainingWork::Nothing("the index did not exist".to_owned()),
         StepClass::Reindex { relation } => match step_state::reindex_leftovers(worker, relation).await? {
             invalid_indexes if invalid_indexes.is_empty() => RemainingWork::Run(sql),
             invalid_indexes => RemainingWork::Remove(invalid_indexes),
         },
-        StepClass::Detach { parent, child } => match step_state::detach_pending(worker, parent, child).await? {
+        StepClass::Detach { parent, child } => match step_state::detach_pending(worker, parent, child).await?
+        {
             None => RemainingWork::Nothing("the partition was already detached".to_owned()),
             Some(false) => RemainingWork::Run(sql),
-            Some(true) => RemainingWork::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE")),
+            Some(true) => {
+                RemainingWork::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE"))
+            }
         },
         StepClass::Outside | StepClass::Transaction | StepClass::Backfill { .. } => RemainingWork::Run(sql),
     })
@@ -173,7 +178,9 @@ async fn missing_object_error(worker: &Db, step: &RolloutStep) -> Result<Option<
             index,
             if_exists: false,
         } if !step_state::exists(worker, index).await? => Some(format!("index {index} does not exist")),
-        StepClass::Detach { parent, child } if step_state::detach_pending(worker, parent, child).await?.is_none() => {
+        StepClass::Detach { parent, child }
+            if step_state::detach_pending(worker, parent, child).await?.is_none() =>
+        {
             Some(format!("table {child} is not a partition of {parent}"))
         }
         _ => None,
@@ -202,14 +209,25 @@ async fn partial_effect(worker: &Db, step: &RolloutStep) -> Result<Option<Partia
             Err(stop @ StepFailure::Indeterminate(_)) => return Err(stop),
             _ => None,
         },
-        StepClass::DropIndex { index, .. } => classify(step_state::index_is_valid(worker, index).await?.map(|valid| !valid)),
-        StepClass::Detach { parent, child } => classify(step_state::detach_pending(worker, parent, child).await?),
+        StepClass::DropIndex { index, .. } => classify(
+            step_state::index_is_valid(worker, index)
+                .await?
+                .map(|valid| !valid),
+        ),
+        StepClass::Detach { parent, child } => {
+            classify(step_state::detach_pending(worker, parent, child).await?)
+        }
         _ => None,
     })
 }
 
 /// Cleans up or completes an aborted step so that nothing is left half done. Returns whether the step has taken effect.
-pub(super) async fn settle_aborted_step(job: &Job, worker: &Db, agent: &Db, step: &RolloutStep) -> Result<bool, StepFailure> {
+pub(super) async fn settle_aborted_step(
+    job: &Job,
+    worker: &Db,
+    agent: &Db,
+    step: &RolloutStep,
+) -> Result<bool, StepFailure> {
     drop_leftover_indexes(job, worker, agent, step).await?;
     let effect = partial_effect(worker, step).await?;
     if effect == Some(PartialEffect::MustComplete)
@@ -219,13 +237,20 @@ pub(super) async fn settle_aborted_step(job: &Job, worker: &Db, agent: &Db, step
             live.activity = "cleaning-up";
             live.detail = format!("completing an operation that cannot be canceled: {sql}");
         });
-        lock_monitor::measure_stall(agent, worker.pid, worker.run(&sql)).await.0?;
+        lock_monitor::measure_stall(agent, worker.pid, worker.run(&sql))
+            .await
+            .0?;
     }
     Ok(effect.is_some())
 }
 
 /// Drops the invalid indexes that an attempt left behind.
-async fn drop_leftover_indexes(job: &Job, worker: &Db, agent: &Db, step: &RolloutStep) -> Result<(), StepFailure> {
+async fn drop_leftover_indexes(
+    job: &Job,
+    worker: &Db,
+    agent: &Db,
+    step: &RolloutStep,
+) -> Result<(), StepFailure> {
     let invalid_indexes = match &step.class {
         StepClass::CreateIndex { .. } => match index_state(worker, &step.class).await {
             Ok(IndexState::Invalid(name)) => vec![name],
@@ -237,14 +262,21 @@ async fn drop_leftover_indexes(job: &Job, worker: &Db, agent: &Db, step: &Rollou
     drop_indexes(job, worker, agent, &invalid_indexes).await
 }
 
-async fn drop_indexes(job: &Job, worker: &Db, agent: &Db, invalid_indexes: &[String]) -> Result<(), StepFailure> {
+async fn drop_indexes(
+    job: &Job,
+    worker: &Db,
+    agent: &Db,
+    invalid_indexes: &[String],
+) -> Result<(), StepFailure> {
     for index in invalid_indexes {
         job.update_status(|live| {
             live.activity = "cleaning-up";
             live.detail.clone_from(index);
         });
         let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS {index}");
-        lock_monitor::run_index_statement(agent, worker, index, &drop).await.0?;
+        lock_monitor::run_index_statement(agent, worker, index, &drop)
+            .await
+            .0?;
     }
     Ok(())
 }
@@ -278,7 +310,11 @@ async fn run_monitored(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, R
                     let _ = tokio::time::timeout(CANCEL_TIMEOUT, &mut statement).await;
                     return Err(Interruption::Canceled);
                 }
-                Err(StepFailure::Indeterminate(message) | StepFailure::Rejected(message) | StepFailure::Blocked(message)) => {
+                Err(
+                    StepFailure::Indeterminate(message)
+                    | StepFailure::Rejected(message)
+                    | StepFailure::Blocked(message),
+                ) => {
                     return Err(Interruption::Error(SqlError { code: None, message }));
                 }
             }

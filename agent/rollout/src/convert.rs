@@ -159,7 +159,8 @@ pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
 
 /// Returns the status of the running step, if there is one.
 pub(super) fn live(rollout: &Rollout, live: &StepStatus) -> Option<wire::Live> {
-    let running = !rollout.phase.has_ended() && !live.activity.is_empty() && rollout.phase != RolloutPhase::Failed;
+    let running =
+        !rollout.phase.has_ended() && !live.activity.is_empty() && rollout.phase != RolloutPhase::Failed;
     running.then(|| wire::Live {
         step: live.step,
         doing: live.activity.to_owned(),

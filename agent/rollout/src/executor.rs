@@ -183,7 +183,9 @@ async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) 
 /// Records a step that the server rejected, which then waits for an operator. The runner retries other failures.
 async fn handle_failure(job: &Job, next: RolloutAction, failure: StepFailure) -> Result<Then, StepError> {
     let (next, failure) = match (next, failure) {
-        (RolloutAction::Execute(step), StepFailure::Rejected(reason)) => revert_rejected_statement(job, step, reason).await,
+        (RolloutAction::Execute(step), StepFailure::Rejected(reason)) => {
+            revert_rejected_statement(job, step, reason).await
+        }
         other => other,
     };
     match (next, failure) {
@@ -200,7 +202,10 @@ async fn handle_failure(job: &Job, next: RolloutAction, failure: StepFailure) ->
             job.propose(failed).await.map_err(StepError::retry)?;
         }
         (_, StepFailure::Canceled) => job.update_status(|live| *live = Default::default()),
-        (_, StepFailure::Rejected(reason) | StepFailure::Blocked(reason) | StepFailure::Indeterminate(reason)) => {
+        (
+            _,
+            StepFailure::Rejected(reason) | StepFailure::Blocked(reason) | StepFailure::Indeterminate(reason),
+        ) => {
             job.update_status(|live| live.detail.clone_from(&reason));
             return Err(StepError::retry(reason));
         }
@@ -219,7 +224,10 @@ async fn revert_rejected_statement(job: &Job, step: u32, reason: String) -> (Rol
                 let reason = format!("{reason}; the statement was fully reverted");
                 (RolloutAction::Execute(first), StepFailure::Rejected(reason))
             }
-            Err(failure) => (RolloutAction::Execute(step), StepFailure::Indeterminate(failure.to_string())),
+            Err(failure) => (
+                RolloutAction::Execute(step),
+                StepFailure::Indeterminate(failure.to_string()),
+            ),
         },
         Err(StepFailure::Rejected(revert_error)) => {
             let reason = format!(

@@ -3,7 +3,7 @@
 
 use super::lock_monitor;
 use super::sql::{Db, field};
-use agent_core::rollout::{SqlErrorClass, lock_timeout_ms, retry_delay_ms, classify_sqlstate};
+use agent_core::rollout::{SqlErrorClass, classify_sqlstate, lock_timeout_ms, retry_delay_ms};
 use agent_ports::SqlError;
 use proto::rollout::Leftover;
 use std::time::Duration;
@@ -199,7 +199,9 @@ pub(super) async fn repair(worker: &Db, agent: &Db, found: &mut [Leftover]) -> R
     for leftover in found.iter_mut().filter(|leftover| !leftover.repair.is_empty()) {
         leftover.outcome = match run_repair(worker, agent, &leftover.object, &leftover.repair).await {
             Ok(stall) => format!("repaired; other sessions waited at most {stall} ms"),
-            Err(error) if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::ConnectionLost => return Err(error),
+            Err(error) if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::ConnectionLost => {
+                return Err(error);
+            }
             Err(error) => format!("not repaired: {}", error.message),
         };
     }
@@ -222,8 +224,13 @@ async fn run_repair(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<
         let (result, stall) = lock_monitor::run_index_statement(agent, worker, object, sql).await;
         longest = longest.max(stall);
         match result {
-            Err(error) if non_blocking && error.code.as_deref() == Some(LOCK_NOT_AVAILABLE) => return Err(error),
-            Err(error) if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::LockUnavailable && number + 1 < MAX_LOCK_ATTEMPTS => {
+            Err(error) if non_blocking && error.code.as_deref() == Some(LOCK_NOT_AVAILABLE) => {
+                return Err(error);
+            }
+            Err(error)
+                if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::LockUnavailable
+                    && number + 1 < MAX_LOCK_ATTEMPTS =>
+            {
                 tokio::time::sleep(Duration::from_millis(retry_delay_ms(number, 500))).await;
             }
             Err(error) => return Err(error),

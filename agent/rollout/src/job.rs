@@ -1,8 +1,8 @@
 //! The context of one move: database sessions, Raft proposals and cancellation checks.
 
 use super::Rollouts;
-use super::step_status::StepStatus;
 use super::sql::Db;
+use super::step_status::StepStatus;
 use agent_core::cluster::{
     Command, ProcedureKind, Rollout, RolloutCommand, RolloutPhase, RolloutStep, StepReport, WorkUnit,
 };
@@ -39,7 +39,9 @@ impl From<SqlError> for StepFailure {
     fn from(error: SqlError) -> StepFailure {
         match classify_sqlstate(error.code.as_deref()) {
             SqlErrorClass::Permanent => StepFailure::Rejected(error.message),
-            SqlErrorClass::LockUnavailable | SqlErrorClass::ConnectionLost => StepFailure::Indeterminate(error.message),
+            SqlErrorClass::LockUnavailable | SqlErrorClass::ConnectionLost => {
+                StepFailure::Indeterminate(error.message)
+            }
         }
     }
 }
@@ -71,7 +73,9 @@ impl Job {
         match state.rollouts.current.as_ref().map(|rollout| rollout.phase) {
             Some(RolloutPhase::Running) => Ok(()),
             Some(_) => Err(StepFailure::Canceled),
-            None => Err(StepFailure::Indeterminate("the rollout no longer exists".to_owned())),
+            None => Err(StepFailure::Indeterminate(
+                "the rollout no longer exists".to_owned(),
+            )),
         }
     }
 
@@ -85,7 +89,11 @@ impl Job {
                     .current
                     .as_ref()
                     .is_some_and(|rollout| rollout.phase == RolloutPhase::Paused);
-                if paused { Ok(()) } else { Err(StepFailure::Canceled) }
+                if paused {
+                    Ok(())
+                } else {
+                    Err(StepFailure::Canceled)
+                }
             }
             other => other,
         }

@@ -155,7 +155,10 @@ fn upsert_sql(job: &Job, step: u32, epoch: Epoch, complete: bool) -> String {
 
 /// Returns the statement that deletes a step's row.
 pub(super) fn delete_sql(job: &Job, step: u32) -> String {
-    format!("DELETE FROM pgctl.rollout_steps WHERE {}", row_condition(job, step))
+    format!(
+        "DELETE FROM pgctl.rollout_steps WHERE {}",
+        row_condition(job, step)
+    )
 }
 
 /// Returns the `WHERE` condition that selects a step's row.

@@ -38,14 +38,14 @@ mod fingerprint;
 mod janitor;
 mod job;
 mod ledger;
-mod step_status;
-mod lock_monitor;
 mod load;
-mod step_state;
+mod lock_monitor;
 mod lock_queue;
 mod schema;
 mod service;
 mod sql;
+mod step_state;
+mod step_status;
 mod trace;
 mod transaction;
 mod versions;
@@ -55,8 +55,8 @@ pub use service::RolloutService;
 use agent_core::ids::Epoch;
 use agent_ports::{Consensus, SchemaServer};
 use agent_runner::Meters;
-use step_status::StepStatus;
 use std::sync::Arc;
+use step_status::StepStatus;
 use tokio::sync::watch;
 
 /// This node's rollout executor and gRPC service.

@@ -6,7 +6,12 @@ use agent_core::rollout::ServerLoad;
 
 /// Samples the standbys, logical slots, archive queue, disk and the table with OID `table`. Standby lag is measured by
 /// replay position, because that affects queries on the standby.
-pub(super) async fn measure(job: &Job, agent: &Db, table: u32, commit_ms: u64) -> Result<ServerLoad, StepFailure> {
+pub(super) async fn measure(
+    job: &Job,
+    agent: &Db,
+    table: u32,
+    commit_ms: u64,
+) -> Result<ServerLoad, StepFailure> {
     let sql = format!(
         "SELECT \
          coalesce((SELECT max(pg_wal_lsn_diff(pg_current_wal_flush_lsn(), replay_lsn)) FROM pg_stat_replication \

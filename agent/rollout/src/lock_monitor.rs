@@ -42,7 +42,9 @@ pub(super) struct BlockingSession {
 pub(super) async fn targets(worker: &Db, step: &RolloutStep) -> Result<Vec<LockTarget>, StepFailure> {
     let mut targets = Vec::new();
     for (name, mode) in &step.locks {
-        let oid: u32 = worker.query_number(&format!("SELECT {}::oid", regclass_sql(name))).await?;
+        let oid: u32 = worker
+            .query_number(&format!("SELECT {}::oid", regclass_sql(name)))
+            .await?;
         if oid != 0 {
             targets.push(LockTarget {
                 oid,
@@ -54,14 +56,22 @@ pub(super) async fn targets(worker: &Db, step: &RolloutStep) -> Result<Vec<LockT
 }
 
 /// Returns the blocking sessions whose transactions are older than `min_age_ms`, oldest first.
-pub(super) async fn blocking_sessions(agent: &Db, targets: &[LockTarget], min_age_ms: u64) -> Result<Vec<BlockingSession>, StepFailure> {
+pub(super) async fn blocking_sessions(
+    agent: &Db,
+    targets: &[LockTarget],
+    min_age_ms: u64,
+) -> Result<Vec<BlockingSession>, StepFailure> {
     if targets.is_empty() {
         return Ok(Vec::new());
     }
     let conditions: Vec<String> = targets
         .iter()
         .map(|target| {
-            let modes: Vec<String> = target.conflicting_modes.iter().map(|mode| literal(mode)).collect();
+            let modes: Vec<String> = target
+                .conflicting_modes
+                .iter()
+                .map(|mode| literal(mode))
+                .collect();
             format!(
                 "(l.relation = {} AND l.mode IN ({}))",
                 target.oid,
@@ -128,7 +138,12 @@ pub(super) async fn cancel(agent: &Db, blocker: &BlockingSession) -> Result<(), 
 /// Runs a statement on an index. Also returns the longest observed wait of another session, in milliseconds.
 ///
 /// Table owners cannot access the `pg_toast` schema, so the agent's session handles TOAST indexes.
-pub(super) async fn run_index_statement(agent: &Db, worker: &Db, index: &str, sql: &str) -> (Result<(), SqlError>, u64) {
+pub(super) async fn run_index_statement(
+    agent: &Db,
+    worker: &Db,
+    index: &str,
+    sql: &str,
+) -> (Result<(), SqlError>, u64) {
     let (session, watcher) = match index.starts_with("pg_toast.") {
         true => (agent, worker),
         false => (worker, agent),

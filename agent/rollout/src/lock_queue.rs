@@ -23,7 +23,12 @@ pub(super) struct LockQueue<'a> {
 }
 
 impl<'a> LockQueue<'a> {
-    pub async fn new(job: &'a Job, agent: &'a Db, worker: &Db, step: &RolloutStep) -> Result<LockQueue<'a>, StepFailure> {
+    pub async fn new(
+        job: &'a Job,
+        agent: &'a Db,
+        worker: &Db,
+        step: &RolloutStep,
+    ) -> Result<LockQueue<'a>, StepFailure> {
         let targets = match step.patient {
             true => Vec::new(),
             false => lock_monitor::targets(worker, step).await?,
@@ -58,7 +63,9 @@ impl<'a> LockQueue<'a> {
             let plan = &self.job.rollout.plan;
             let limit = plan.limits.cancel_blockers_s.saturating_mul(1000);
             let should_cancel = |blocker: &&BlockingSession| {
-                limit > 0 && blocker.age_ms >= limit && plan.cancel_only.allows(&blocker.role, &blocker.application)
+                limit > 0
+                    && blocker.age_ms >= limit
+                    && plan.cancel_only.allows(&blocker.role, &blocker.application)
             };
             for blocker in blockers.iter().filter(should_cancel) {
                 lock_monitor::cancel(self.agent, blocker).await?;

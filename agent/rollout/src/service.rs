@@ -61,7 +61,11 @@ impl RolloutService {
         ))
     }
 
-    async fn propose(&self, request: Option<RequestId>, rollout_command: RolloutCommand) -> Result<(), Status> {
+    async fn propose(
+        &self,
+        request: Option<RequestId>,
+        rollout_command: RolloutCommand,
+    ) -> Result<(), Status> {
         let command = Command::Rollout {
             request,
             act: Box::new(rollout_command),

@@ -40,7 +40,10 @@ impl Db {
             Ok(result) => result,
             Err(_) => Err(SqlError {
                 code: None,
-                message: format!("the server did not respond within {}", HumanDuration(QUERY_TIMEOUT)),
+                message: format!(
+                    "the server did not respond within {}",
+                    HumanDuration(QUERY_TIMEOUT)
+                ),
             }),
         }
     }

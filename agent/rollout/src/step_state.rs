@@ -94,7 +94,11 @@ pub(super) async fn reindex_leftovers(worker: &Db, relation_name: &str) -> Resul
 }
 
 /// Returns whether the partition's detach is pending, or `None` if the partition is not attached.
-pub(super) async fn detach_pending(worker: &Db, parent: &str, child: &str) -> Result<Option<bool>, StepFailure> {
+pub(super) async fn detach_pending(
+    worker: &Db,
+    parent: &str,
+    child: &str,
+) -> Result<Option<bool>, StepFailure> {
     let sql = format!(
         "SELECT inhdetachpending FROM pg_catalog.pg_inherits WHERE inhparent = {}::oid AND inhrelid = {}::oid",
         regclass_sql(parent),
@@ -126,7 +130,10 @@ mod tests {
     #[test]
     fn definition_suffix_omits_table_name() {
         let real = "CREATE UNIQUE INDEX i ON public.\"a USING b\" USING btree (x) WHERE (y > 0)";
-        assert_eq!(definition_suffix("CREATE INDEX i ON s.t USING btree (x)"), " USING btree (x)");
+        assert_eq!(
+            definition_suffix("CREATE INDEX i ON s.t USING btree (x)"),
+            " USING btree (x)"
+        );
         assert!(definition_suffix(real).ends_with("USING btree (x) WHERE (y > 0)"));
     }
 }

@@ -26,14 +26,18 @@ pub(super) async fn trace_steps(
     let dump = server.dump(database).await?;
     let error_message = |error: SqlError| error.message;
     let role = server.rollout_role().unwrap_or_default();
-    let privileges = read_privileges(server, database, role).await.map_err(error_message)?;
+    let privileges = read_privileges(server, database, role)
+        .await
+        .map_err(error_message)?;
     let temp_server = server.scratch().await?;
     let loader = temp_server
         .open(SqlRole::Agent, &["check_function_bodies=off"])
         .await
         .map_err(error_message)?;
     load(loader.as_ref(), &dump, &privileges.memberships).await?;
-    grant(loader.as_ref(), role, &privileges).await.map_err(error_message)?;
+    grant(loader.as_ref(), role, &privileges)
+        .await
+        .map_err(error_message)?;
     // Use the rollout role, so that the script has the same privileges as in the cluster.
     let mut session = temp_server
         .open(
@@ -56,7 +60,11 @@ struct RolePrivileges {
     memberships: Vec<String>,
 }
 
-async fn read_privileges(server: &dyn SchemaServer, database: &str, role: &str) -> Result<RolePrivileges, SqlError> {
+async fn read_privileges(
+    server: &dyn SchemaServer,
+    database: &str,
+    role: &str,
+) -> Result<RolePrivileges, SqlError> {
     let agent = Db::open(server, database, SqlRole::Agent, &[]).await?;
     let role = literal(role);
     let superuser = agent
@@ -220,7 +228,9 @@ async fn trace_transaction(
             continue;
         };
         let mode = field(&row, 1).to_owned();
-        let strongest = locks.entry(old_relation.name.clone()).or_insert_with(|| mode.clone());
+        let strongest = locks
+            .entry(old_relation.name.clone())
+            .or_insert_with(|| mode.clone());
         if lock_strength(&mode) > lock_strength(strongest) {
             *strongest = mode;
         }

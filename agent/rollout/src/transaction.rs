@@ -6,7 +6,7 @@ use super::lock_monitor;
 use super::lock_queue::LockQueue;
 use super::sql::Db;
 use agent_core::cluster::{RolloutStep, StepReport};
-use agent_core::rollout::{SqlErrorClass, lock_timeout_ms, retry_delay_ms, classify_sqlstate};
+use agent_core::rollout::{SqlErrorClass, classify_sqlstate, lock_timeout_ms, retry_delay_ms};
 use std::time::{Duration, Instant};
 
 pub(super) async fn execute(

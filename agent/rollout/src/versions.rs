@@ -6,8 +6,8 @@ use super::sql::{Db, literal};
 use agent_ports::{SchemaServer, SqlError, SqlRole};
 use proto::rollout as wire;
 
-const FACTS: &str = include_str!("../../ddl/src/expand/facts.sql");
-const VERSIONS: &str = include_str!("../../ddl/src/expand/versions.sql");
+const FACTS: &str = include_str!("../../../libs/core/src/rollout/facts.sql");
+const VERSIONS: &str = include_str!("../../../libs/core/src/rollout/versions.sql");
 
 /// Runs the queries in a database on this node's server.
 pub(super) async fn collect(

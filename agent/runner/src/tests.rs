@@ -42,12 +42,13 @@ impl Fixture {
             interruptible: false,
         };
         let request = RequestId("rotation".to_owned());
-        fixture.apply(&Command::ChangeSecrets {
-            request,
-            secrets: Secrets::default(),
-            at: WallTime(1),
-        })
-        .unwrap();
+        fixture
+            .apply(&Command::ChangeSecrets {
+                request,
+                secrets: Secrets::default(),
+                at: WallTime(1),
+            })
+            .unwrap();
         fixture
     }
 
@@ -167,22 +168,26 @@ impl Consensus for Fixture {
 #[tokio::test(start_paused = true)]
 async fn persistent_error_escalates_to_operator_then_clears() {
     let fixture = Fixture::new(Some(Err(StepError::retry("connection refused"))));
-    fixture.run_with_runner(async {
-        assert!(fixture.attempts_in(1).await > 1);
-        assert_eq!(fixture.status(), (ProcedureState::Running, None));
-        fixture.attempts_in(10).await;
-        assert_eq!(fixture.status(), (ProcedureState::Running, Some(ErrorClass::Retry)));
-        fixture.attempts_in(DEADLINE.as_secs()).await;
-        assert_eq!(
-            fixture.status(),
-            (ProcedureState::NeedsOperator, Some(ErrorClass::NeedsOperator))
-        );
-        assert_eq!(fixture.attempts_in(60).await, 2);
-        *fixture.result.lock().unwrap() = Some(Ok(Then::Done));
-        assert_eq!(fixture.attempts_in(600).await, 1);
-        assert_eq!(fixture.status(), (ProcedureState::Running, None));
-    })
-    .await;
+    fixture
+        .run_with_runner(async {
+            assert!(fixture.attempts_in(1).await > 1);
+            assert_eq!(fixture.status(), (ProcedureState::Running, None));
+            fixture.attempts_in(10).await;
+            assert_eq!(
+                fixture.status(),
+                (ProcedureState::Running, Some(ErrorClass::Retry))
+            );
+            fixture.attempts_in(DEADLINE.as_secs()).await;
+            assert_eq!(
+                fixture.status(),
+                (ProcedureState::NeedsOperator, Some(ErrorClass::NeedsOperator))
+            );
+            assert_eq!(fixture.attempts_in(60).await, 2);
+            *fixture.result.lock().unwrap() = Some(Ok(Then::Done));
+            assert_eq!(fixture.attempts_in(600).await, 1);
+            assert_eq!(fixture.status(), (ProcedureState::Running, None));
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -191,11 +196,12 @@ async fn step_without_deadline_keeps_its_retry_rate() {
         deadline: None,
         ..Fixture::new(Some(Err(StepError::retry("connection refused"))))
     };
-    fixture.run_with_runner(async {
-        fixture.attempts_in(3_600).await;
-        assert_eq!(fixture.attempts_in(10).await, 10);
-    })
-    .await;
+    fixture
+        .run_with_runner(async {
+            fixture.attempts_in(3_600).await;
+            assert_eq!(fixture.attempts_in(10).await, 10);
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,21 +209,22 @@ async fn a_fatal_error_is_redacted_and_retried_only_on_request() {
     let fixture = Fixture::new(Some(Err(StepError::fatal(
         "could not use host=a password=MARKER",
     ))));
-    fixture.run_with_runner(async {
-        assert_eq!(fixture.attempts_in(3_600).await, 1);
-        assert_eq!(
-            fixture.status(),
-            (ProcedureState::NeedsOperator, Some(ErrorClass::Fatal))
-        );
-        assert!(!format!("{:?}", fixture.state().procedures).contains("MARKER"));
-        fixture.submit(ProcedureCommand::Control {
-            id: 1,
-            control: ProcedureControl::Resume,
-        });
-        assert_eq!(fixture.attempts_in(3_600).await, 1);
-        assert_eq!(fixture.status().1, Some(ErrorClass::Fatal));
-    })
-    .await;
+    fixture
+        .run_with_runner(async {
+            assert_eq!(fixture.attempts_in(3_600).await, 1);
+            assert_eq!(
+                fixture.status(),
+                (ProcedureState::NeedsOperator, Some(ErrorClass::Fatal))
+            );
+            assert!(!format!("{:?}", fixture.state().procedures).contains("MARKER"));
+            fixture.submit(ProcedureCommand::Control {
+                id: 1,
+                control: ProcedureControl::Resume,
+            });
+            assert_eq!(fixture.attempts_in(3_600).await, 1);
+            assert_eq!(fixture.status().1, Some(ErrorClass::Fatal));
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,14 +234,15 @@ async fn a_lost_claim_drops_only_an_interruptible_attempt() {
             interruptible,
             ..Fixture::new(None)
         };
-        fixture.run_with_runner(async {
-            assert_eq!(fixture.attempts_in(5).await, 1);
-            fixture.end_procedure();
-            assert_eq!(fixture.attempts_in(5).await, 0);
-            assert_eq!(Arc::strong_count(&fixture.in_flight) == 1, interruptible);
-            assert_eq!(fixture.meters.report().is_empty(), interruptible);
-        })
-        .await;
+        fixture
+            .run_with_runner(async {
+                assert_eq!(fixture.attempts_in(5).await, 1);
+                fixture.end_procedure();
+                assert_eq!(fixture.attempts_in(5).await, 0);
+                assert_eq!(Arc::strong_count(&fixture.in_flight) == 1, interruptible);
+                assert_eq!(fixture.meters.report().is_empty(), interruptible);
+            })
+            .await;
     }
 }
 

@@ -7,7 +7,7 @@ use crate::lease::{self, Lease};
 use agent_core::view::FenceLayerState;
 use agent_fencing::guard::{Guard, GuardProgram};
 use agent_fencing::kernel_lease::{KernelLeaseSetup, TableId};
-use agent_fencing::watchdog::{Device, KernelWatchdog, WatchdogLeaseView, Watchdog};
+use agent_fencing::watchdog::{Device, KernelWatchdog, Watchdog, WatchdogLeaseView};
 use anyhow::Context;
 
 impl Agent<'_> {
@@ -42,7 +42,8 @@ impl Agent<'_> {
             return Ok(KernelLeaseSetup::Off);
         };
         let table_id = TableId::new(postgres.listen, &self.config.node.state_dir);
-        let leasing = KernelLeaseSetup::start(self.config.fencing.kernel_lease, table_id, lease::clock::read)?;
+        let leasing =
+            KernelLeaseSetup::start(self.config.fencing.kernel_lease, table_id, lease::clock::read)?;
         let report = leasing.report();
         let state = match report.state {
             FenceLayerState::On => "on",
@@ -87,9 +88,14 @@ impl Agent<'_> {
                 timing: status.timing,
             }
         };
-        Watchdog::start(Box::new(device), fencing.watchdog_timeout_s, required, observe_lease)
-            .map(Some)
-            .context("could not start the watchdog thread (check the thread limit)")
+        Watchdog::start(
+            Box::new(device),
+            fencing.watchdog_timeout_s,
+            required,
+            observe_lease,
+        )
+        .map(Some)
+        .context("could not start the watchdog thread (check the thread limit)")
     }
 }
 

@@ -1,6 +1,6 @@
 //! Starts the HTTP server, before the node has anything to report.
 
-use super::{Clock, OptionalTlsAcceptor, HttpServer};
+use super::{Clock, HttpServer, OptionalTlsAcceptor};
 use crate::config::NodeConfig;
 use crate::lease;
 use agent_api::http::HttpLimits;

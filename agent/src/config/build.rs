@@ -3,9 +3,9 @@
 use super::model::{Cluster, ClusterMember, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security};
 use super::reader::{Reader, scalar};
 use super::server;
-use super::{HostPort, cross_checks, closest_match};
+use super::{HostPort, closest_match, cross_checks};
 use ::config::{Value, ValueKind};
-use agent_core::cluster::{AssignError, SourceSite, SETTING_KEYS, Settings, SettingsError, normalize_tag};
+use agent_core::cluster::{AssignError, SETTING_KEYS, Settings, SettingsError, SourceSite, normalize_tag};
 use agent_ports::source_conninfo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -476,7 +476,9 @@ fn bootstrap(reader: &mut Reader) -> Settings {
             Err(AssignError::BadValue { reason, .. }) => reader.add_problem(&key, reason),
             Err(_) => reader.reject_value(&key),
             Ok(Err(SettingsError::OutOfRange {
-                key: range_key, range, ..
+                key: range_key,
+                range,
+                ..
             })) if range_key == setting.name => {
                 reader.add_problem(&key, format!("must be {range}"));
             }

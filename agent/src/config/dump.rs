@@ -2,7 +2,7 @@
 
 use super::model::{LogFormat, NodeConfig};
 use super::{archive, fencing, integrations};
-use agent_core::cluster::{SourceSite, SETTING_KEYS};
+use agent_core::cluster::{SETTING_KEYS, SourceSite};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -195,7 +195,9 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
         );
         let path_string = |path: &PathBuf| path.display().to_string();
         let mappings = postgres.tablespace_map.iter();
-        let mappings = mappings.map(|(from, to)| (path_string(from), path_string(to))).collect();
+        let mappings = mappings
+            .map(|(from, to)| (path_string(from), path_string(to)))
+            .collect();
         values.push(("postgres.tablespace_map", table(&mappings)));
     }
     values.push(("fencing.kernel_lease", text(config.fencing.kernel_lease.name())));
@@ -221,7 +223,10 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
         values.push(("address.primary", toml::Value::Array(all.collect())));
         values.push(("address.interface", text(&addresses.interface)));
     }
-    values.push(("poolers.pgbouncer", integrations::poolers_to_toml(&config.poolers)));
+    values.push((
+        "poolers.pgbouncer",
+        integrations::poolers_to_toml(&config.poolers),
+    ));
     values.push(("log.level", text(&config.log.level)));
     let format = match config.log.format {
         LogFormat::Text => "text",

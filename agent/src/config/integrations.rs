@@ -1,9 +1,9 @@
 //! Parses the sections for integrations: `[[hooks.run]]`, `[address]` and `[poolers]`.
 
-use super::fencing::{absolute, reject_unknown_fields, seconds, text};
 use super::closest_match;
+use super::fencing::{absolute, reject_unknown_fields, seconds, text};
 use super::reader::{Reader, scalar};
-use crate::integrations::{Addresses, IpNet, HookEvent};
+use crate::integrations::{Addresses, HookEvent, IpNet};
 use ::config::{Value, ValueKind};
 use pg_client::Target;
 use std::collections::BTreeMap;
@@ -58,7 +58,9 @@ fn hook(entry: &Value) -> Result<Hook, String> {
         .filter(|on| !on.is_empty())
         .ok_or("on must be a list of events")?;
     let parse_event = |name: &String| {
-        let found = HookEvent::ALL.into_iter().find(|parse_event| parse_event.name() == name);
+        let found = HookEvent::ALL
+            .into_iter()
+            .find(|parse_event| parse_event.name() == name);
         found.ok_or_else(|| {
             let names = HookEvent::ALL.map(HookEvent::name);
             let near = closest_match(name, names).map(|near| format!("; did you mean {near}?"));
@@ -108,7 +110,9 @@ pub(super) fn addresses(reader: &mut Reader) -> Option<Addresses> {
         (1..16).contains(&name.len()) && name.chars().all(plain)
     };
     match interface {
-        Some(interface) if is_valid_interface(&interface) && !all.is_empty() => Some(Addresses { all, interface }),
+        Some(interface) if is_valid_interface(&interface) && !all.is_empty() => {
+            Some(Addresses { all, interface })
+        }
         Some(interface) if !is_valid_interface(&interface) => {
             reader.add_problem(INTERFACE, format!("invalid network interface name {interface:?}"));
             None

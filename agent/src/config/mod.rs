@@ -10,9 +10,9 @@ mod cross_checks;
 mod derived;
 mod dump;
 mod fencing;
+mod integrations;
 mod keys;
 mod model;
-mod integrations;
 mod pooler;
 mod problem;
 mod reader;
@@ -30,10 +30,10 @@ pub use agent_fencing::{FenceDevice, FenceMethod, FencePolicy, HttpCall, is_secr
 pub use agent_ports::host_port::HostPort;
 pub use agent_ports::suggest::closest_match;
 pub use derived::with_changes;
+pub use integrations::Hook;
 pub use model::{
     Cluster, ClusterMember, Fencing, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security,
 };
-pub use integrations::Hook;
 pub use problem::{ConfigError, Problem};
 pub use reference::reference;
 
@@ -114,7 +114,9 @@ pub fn load(
 fn is_mount_point(path: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
     let parent_device = path.parent().and_then(device);
-    device(path).zip(parent_device).is_some_and(|(path_device, parent_device)| path_device != parent_device)
+    device(path)
+        .zip(parent_device)
+        .is_some_and(|(path_device, parent_device)| path_device != parent_device)
 }
 
 /// Like [`load`], but parses `text`. `file` is the name to use in messages.

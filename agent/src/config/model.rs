@@ -1,7 +1,7 @@
 //! The validated configuration that the rest of the agent uses.
 
 use crate::integrations::Addresses;
-use agent_core::cluster::{SourceSite, Settings};
+use agent_core::cluster::{Settings, SourceSite};
 use agent_fencing::{FenceDevice, FencePolicy};
 use agent_ports::host_port::HostPort;
 use repository::RepositoryConfig;

@@ -1,7 +1,7 @@
 //! Runs the actions of one decision in order, in a task outside the node loop.
 
+use super::actions::{PerformError, perform, server_of, spawn_background};
 use super::node::{BackgroundTask, Node};
-use super::actions::{PerformError, spawn_background, perform, server_of};
 use super::reinit::ReinitError;
 use agent_core::decide::node::NodeAction;
 use agent_core::time::MonoTime;
@@ -100,7 +100,11 @@ async fn run_actions(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) ->
             driver_state.last_error = None;
         }
     }
-    if in_background { PAUSE_AFTER_SPAWN } else { PAUSE_AFTER_SUCCESS }
+    if in_background {
+        PAUSE_AFTER_SPAWN
+    } else {
+        PAUSE_AFTER_SUCCESS
+    }
 }
 
 /// Runs fencing actions without waiting for the task in progress.

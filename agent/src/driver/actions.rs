@@ -1,14 +1,14 @@
 //! Executes the actions that `decide::node` returns.
 
 use super::copy;
-use super::node::{DriverState, BackgroundTask, Node, ManagedServer, server_conf};
+use super::node::{BackgroundTask, DriverState, ManagedServer, Node, server_conf};
 use super::promote::{open_gate, promote};
 use super::reinit::{ReinitError, set_data_aside};
 use super::restore;
 use super::retry_log::{Failures, warn_if};
 use super::start::start;
-use crate::lease::PacketFilterError;
 use crate::integrations::HookEvent;
+use crate::lease::PacketFilterError;
 use agent_core::cluster::{Command, SyncRule};
 use agent_core::decide::node::{Conf, NodeAction};
 use agent_core::ids::Epoch;
@@ -127,7 +127,11 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             Ok(())
         }
         NodeAction::MarkSync { rule, from_zero } => {
-            spawn_background(node, BackgroundTask::MarkSync, mark_sync(node.clone(), rule, from_zero));
+            spawn_background(
+                node,
+                BackgroundTask::MarkSync,
+                mark_sync(node.clone(), rule, from_zero),
+            );
             Ok(())
         }
         NodeAction::RestoreInPlace {
@@ -158,7 +162,11 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             Ok(())
         }
         NodeAction::Propose(command) => {
-            spawn_background(node, BackgroundTask::Propose, propose(node.clone(), command.at(wall())));
+            spawn_background(
+                node,
+                BackgroundTask::Propose,
+                propose(node.clone(), command.at(wall())),
+            );
             Ok(())
         }
     }
@@ -380,7 +388,10 @@ fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display) {
 }
 
 /// Waits for the processes that outlive the shutdown checkpoint. Terminates them if they stall, or once `urgent` resolves.
-async fn finish_shutdown(server: &ManagedServer, urgent: impl Future<Output = ()>) -> Result<(), PerformError> {
+async fn finish_shutdown(
+    server: &ManagedServer,
+    urgent: impl Future<Output = ()>,
+) -> Result<(), PerformError> {
     let why = tokio::select! {
         exited = server.instance.wait_exit(EXIT_STALL_TIMEOUT) => match exited {
             Ok(()) => return Ok(()),

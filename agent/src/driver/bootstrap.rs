@@ -1,8 +1,8 @@
 //! Before the first epoch, reports where this node's WAL ends, so that the coordinator can compare data directories.
 
-use super::node::{BackgroundTask, Node, ManagedServer};
-use super::node_loop::MAX_REPORT_AGE;
 use super::actions::spawn_background;
+use super::node::{BackgroundTask, ManagedServer, Node};
+use super::node_loop::MAX_REPORT_AGE;
 use agent_core::cluster::ClusterState;
 use agent_core::pg::{Lsn, SystemId, WalScan};
 use agent_core::view::PgObservation;

@@ -1,12 +1,13 @@
 //! The cluster-wide control loop. It runs on every node, but makes decisions only on the Raft leader.
 
 use super::node::Node;
-use super::peers::{Peers, envelope, call_with_timeout};
+use super::peers::{Peers, call_with_timeout, envelope};
 use super::retry_log::warn_if;
 use super::supervision::{ReleaseOutcome, release};
 use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
 use agent_core::decide::cluster::{
-    ClusterAction, CoordinatorMemory, CoordinatorView, REPORT_MAX_AGE, PRIMARY_HEALTHY_RULE, ReleaseRound, decide, is_reported,
+    ClusterAction, CoordinatorMemory, CoordinatorView, PRIMARY_HEALTHY_RULE, REPORT_MAX_AGE, ReleaseRound,
+    decide, is_reported,
 };
 use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
 use agent_core::pg::{Lsn, Position, TimelineId};
@@ -175,7 +176,8 @@ impl Coordinator {
                 inner.memory.duty_silent_since.entry(*kind).or_insert(now);
             }
         }
-        inner.memory
+        inner
+            .memory
             .duty_silent_since
             .retain(|kind, _| state.duties.running.contains_key(kind));
         let has_orphaned_pledge = view
@@ -199,9 +201,7 @@ impl Coordinator {
 
     async fn decide_and_execute(self: &Arc<Self>, state: &ClusterState) {
         // Refresh the local report, so that the decision does not use an outdated one.
-        self.node
-            .reports
-            .record_own(super::reporter::report(&self.node));
+        self.node.reports.record_own(super::reporter::report(&self.node));
         let decision = {
             let view = CoordinatorView {
                 me: self.node.id(),
@@ -246,7 +246,12 @@ impl Coordinator {
         }
     }
 
-    async fn query_promises(self: &Arc<Self>, state: &ClusterState, next: Epoch, receipt: Option<FenceReceipt>) {
+    async fn query_promises(
+        self: &Arc<Self>,
+        state: &ClusterState,
+        next: Epoch,
+        receipt: Option<FenceReceipt>,
+    ) {
         let own_remaining = self.node.lease.bound_for(next, receipt.as_ref());
         self.record_promise(self.node.id(), next, own_remaining);
         let others = state
@@ -258,7 +263,11 @@ impl Coordinator {
             .map(|node| self.query_promise(state, node, next, receipt))
             .collect();
         // A dead voter never answers, so stop at a majority that is free.
-        let mut free: BTreeSet<NodeId> = own_remaining.is_zero().then(|| self.node.id()).into_iter().collect();
+        let mut free: BTreeSet<NodeId> = own_remaining
+            .is_zero()
+            .then(|| self.node.id())
+            .into_iter()
+            .collect();
         while !state.voters.is_majority(&free)
             && let Some(answer) = queries.next().await
         {
@@ -373,7 +382,9 @@ impl Coordinator {
                     ..Release::at(position)
                 }))
             }
-            Some(release_reply::Answer::BoundNs(bound)) => Ok(ReleaseOutcome::Bound(Duration::from_nanos(bound))),
+            Some(release_reply::Answer::BoundNs(bound)) => {
+                Ok(ReleaseOutcome::Bound(Duration::from_nanos(bound)))
+            }
             Some(release_reply::Answer::Failed(error)) => Err(error),
             None => Err("empty response".to_owned()),
         }

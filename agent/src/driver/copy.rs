@@ -1,9 +1,9 @@
 //! Creates a standby's data directory from a base backup of a running server or from a repository.
 
+use super::actions::{PerformError, record_event, server_of, spawn_background};
 use super::node::{BackgroundTask, Node};
-use super::actions::{PerformError, spawn_background, record_event, server_of};
 use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
-use agent_core::decide::node::{RestorableBackup, CopySource};
+use agent_core::decide::node::{CopySource, RestorableBackup};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
@@ -36,7 +36,8 @@ pub(super) fn start_backup_search(node: &Arc<Node>, state: &ClusterState) {
     let major = server.instance.version_num() / 10_000;
     let task_node = node.clone();
     spawn_background(node, BackgroundTask::SearchBackup, async move {
-        let search_result = tokio::time::timeout(BACKUP_SEARCH_TIMEOUT, restores.newest(system_id, major)).await;
+        let search_result =
+            tokio::time::timeout(BACKUP_SEARCH_TIMEOUT, restores.newest(system_id, major)).await;
         let found = match search_result {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {

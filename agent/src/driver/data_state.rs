@@ -4,8 +4,8 @@
 //! The file is in the agent's state directory, so copies of the data directory do not inherit it.
 
 use agent_core::ids::Epoch;
-use agent_ports::durable;
 use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::durable;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
@@ -66,10 +66,14 @@ fn parse(bytes: &[u8]) -> Option<DataState> {
     match checksummed::decode(bytes) {
         Checksummed::Valid(text) => serde_json::from_str(text).ok(),
         // An older agent wrote this without a checksum. Dropping the lineage only costs a comparison with the primary.
-        Checksummed::Plain(bytes) => serde_json::from_slice(bytes).ok().map(|data_state: DataState| DataState {
-            lineage: None,
-            ..data_state
-        }),
+        Checksummed::Plain(bytes) => {
+            serde_json::from_slice(bytes)
+                .ok()
+                .map(|data_state: DataState| DataState {
+                    lineage: None,
+                    ..data_state
+                })
+        }
         Checksummed::Damaged => None,
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! Invariant: the thread never accesses the server or a disk, so neither a hung disk nor a busy node loop can delay it.
 
-use super::node::{Node, ManagedServer};
+use super::node::{ManagedServer, Node};
 use super::node_loop::MAX_REPORT_AGE;
 use crate::probes::Probes;
 use agent_core::decide::node::{NodeAction, NodeMemory, NodeView, fence_if_unhealthy};
@@ -63,7 +63,10 @@ fn check_health(node: &Node, server: &ManagedServer, probes: &Probes) {
     if probe_results.none_late() {
         return;
     }
-    let Some(decision) = cached_view(node, &state, probe_results).as_ref().and_then(fence_if_unhealthy) else {
+    let Some(decision) = cached_view(node, &state, probe_results)
+        .as_ref()
+        .and_then(fence_if_unhealthy)
+    else {
         return;
     };
     for action in &decision.actions {

@@ -3,8 +3,8 @@
 //! Otherwise systemd would kill the server. The cluster would have to wait for the lease to expire, and the server
 //! would need crash recovery.
 
-use super::node::{Node, ManagedServer};
 use super::actions::{PROPOSAL_TIMEOUT, stop_primary};
+use super::node::{ManagedServer, Node};
 use agent_core::cluster::{ClusterState, Command, Switchover, SwitchoverPhase, choose_target};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::Server;
@@ -144,7 +144,11 @@ fn has_lost_standby(node: &Node, state: &ClusterState, to: NodeId) -> bool {
     match observed.as_ref().map(|(_, pg)| &pg.server) {
         Some(Server::Primary(primary)) => {
             let mut streaming = primary.standbys.iter().filter(|standby| standby.streaming);
-            !streaming.any(|standby| state.parse_application_name(to, &standby.application_name).is_some())
+            !streaming.any(|standby| {
+                state
+                    .parse_application_name(to, &standby.application_name)
+                    .is_some()
+            })
         }
         _ => false,
     }

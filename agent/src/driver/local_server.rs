@@ -2,11 +2,11 @@
 //! probes. The node loop performs the resulting copies and starts.
 
 use super::node::Node;
-use super::peers::{Peers, envelope, call_with_timeout};
+use super::peers::{Peers, call_with_timeout, envelope};
 use super::reinit::{Request, check_volumes};
-use agent_core::cluster::{SourceSite, ProcedureKind, ServerSettings};
-use agent_core::site_handover::RemoteServer;
+use agent_core::cluster::{ProcedureKind, ServerSettings, SourceSite};
 use agent_core::ids::{Epoch, NodeId};
+use agent_core::site_handover::RemoteServer;
 use agent_ports::LocalServerControl;
 use agent_postgres::Instance;
 use futures::future::{BoxFuture, join_all};
@@ -115,7 +115,9 @@ impl LocalServerControl for DriverServer {
                     envelope: Some(envelope(state, self.node.id(), node)),
                     site: serde_json::to_vec(site).ok()?,
                 };
-                let reply = call_with_timeout(PROBE_TIMEOUT, self.peers.client(state, node)?.probe_site(request)).await;
+                let reply =
+                    call_with_timeout(PROBE_TIMEOUT, self.peers.client(state, node)?.probe_site(request))
+                        .await;
                 serde_json::from_slice(&reply.ok()?.servers).ok()
             };
             let probes: Vec<_> = state.data_members().map(|(node, _)| probe_from(node)).collect();

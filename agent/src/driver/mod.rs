@@ -7,21 +7,22 @@
 //!   step of a release that disconnects a standby. Only fencing bypasses the lock.
 //! * The node loop never waits for an action. It keeps observing, explaining and updating its heartbeat.
 
-mod announce;
 mod action_task;
+mod actions;
+mod announce;
 mod bootstrap;
 pub mod certificate;
 pub mod coordinator;
 mod copy;
-mod host_shutdown;
 mod data_state;
+pub mod health_monitor;
+mod host_shutdown;
+mod local_server;
 pub mod node;
 pub mod node_loop;
 mod overview;
-mod local_server;
 pub mod passwords;
 mod peers;
-mod actions;
 mod promote;
 pub mod publisher;
 mod reinit;
@@ -37,16 +38,15 @@ pub mod supervision;
 mod switchover;
 pub mod upgrade;
 pub mod wal_backlog;
-pub mod health_monitor;
 
 pub use announce::announce;
 pub use host_shutdown::{prepare_host_shutdown, stop_instance};
 pub use state_follower::follow_state;
 
-pub use overview::{DriverOverview, Reports};
-pub use local_server::DriverServer;
 pub use actions::record_event;
-pub(crate) use restore::resume_wal_supply as take_up_restored;
+pub use local_server::DriverServer;
+pub use overview::{DriverOverview, Reports};
+pub(crate) use restore::resume_wal_supply;
 pub use stonith::DriverDevices;
 
 use agent_core::time::MonoTime;

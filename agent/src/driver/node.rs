@@ -1,21 +1,21 @@
 //! The state of the local node that the driver's tasks share.
 
 use super::data_state::{DataState, DataStateFile};
-use super::restore::{RestoreMarkerFile, RestoreMarker};
+use super::restore::{RestoreMarker, RestoreMarkerFile};
 use super::retry_log::Failures;
 use super::single_flight::SingleFlight;
 use super::{Clock, Reports};
+use crate::integrations::{HookEvent, Hooks, Poolers};
 use crate::lease::Lease;
-use crate::integrations::{Hooks, HookEvent, Poolers};
 use agent_core::cluster::{Release, SyncRule};
-use agent_core::decide::node::{RestorableBackup, Conf, Effect, NodeMemory, CopySource};
+use agent_core::decide::node::{Conf, CopySource, Effect, NodeMemory, RestorableBackup};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::{Lsn, WalScan};
+use agent_core::probe_results::ProbeResults;
 use agent_core::reason::Reason;
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
 use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation, Preparation, Progress};
-use agent_core::probe_results::ProbeResults;
 use agent_fencing::Fencer;
 use agent_fencing::kernel_lease::KernelLeaseSetup;
 use agent_fencing::stonith::Stonith;
@@ -439,7 +439,10 @@ impl Node {
     }
 
     /// Applies `change` to the data state, first on disk and then in memory.
-    pub(super) async fn update_data_state(&self, change: impl FnOnce(DataState) -> DataState) -> std::io::Result<()> {
+    pub(super) async fn update_data_state(
+        &self,
+        change: impl FnOnce(DataState) -> DataState,
+    ) -> std::io::Result<()> {
         let file = self.data_state_file.lock().await;
         let before = self.lock_state().data_state();
         let updated = change(before);

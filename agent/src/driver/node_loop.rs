@@ -1,9 +1,9 @@
 //! The control loop for the local server: observes it, decides, starts the actions, and sleeps until woken.
 
 use super::action_task::{self, ActionTask};
+use super::actions::{restore_agent_lines, spawn_background};
 use super::copy;
-use super::node::{BackgroundTask, Node, ManagedServer};
-use super::actions::{spawn_background, restore_agent_lines};
+use super::node::{BackgroundTask, ManagedServer, Node};
 use super::retry_log::warn_if;
 use crate::integrations::HookEvent;
 use agent_core::cluster::{ClusterState, Membership};
@@ -99,7 +99,15 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         if doing.is_none() && matches!(pg.server, Server::Standby(_)) && must_be_readable {
             node.lease.disarm_kernel_lease(current.epoch);
         }
-        let mut sleep = decide_and_start(&node, server, &current, index, pg, doing.as_deref(), &mut action_task);
+        let mut sleep = decide_and_start(
+            &node,
+            server,
+            &current,
+            index,
+            pg,
+            doing.as_deref(),
+            &mut action_task,
+        );
         super::promote::archive_history(&node, server, &current);
         if doing.is_none() && node.clock.now() >= next_slot_check {
             next_slot_check = node.clock.now().plus(SLOT_INTERVAL);
@@ -139,7 +147,12 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
 ///
 /// If no postmaster runs while `action_running` is set, the server is being started or replaced. The last observation is then
 /// returned and left to age.
-async fn observe_server(node: &Arc<Node>, server: &ManagedServer, now: MonoTime, action_running: bool) -> PgObservation {
+async fn observe_server(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    now: MonoTime,
+    action_running: bool,
+) -> PgObservation {
     if action_running
         && server.instance.postmaster().borrow().is_none()
         && let Some((_, last)) = node.observed.borrow().as_ref()
@@ -242,7 +255,11 @@ fn decide_and_start(
             );
             action_task::fence_now(node, decision.actions);
         }
-        return if doing == "a pledge" { BUSY_INTERVAL } else { IDLE_INTERVAL };
+        return if doing == "a pledge" {
+            BUSY_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        };
     }
     let now = node.clock.now();
     let mut sleep = match &decision.wake_at {
@@ -372,13 +389,17 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
         // A failure is retried. Until it succeeds, a restart would merely wait for a primary.
         let task_node = node.clone();
         spawn_background(node, BackgroundTask::MarkConsistent, async move {
-            task_node.mark_consistent().await.map_err(|error| error.to_string())
+            task_node
+                .mark_consistent()
+                .await
+                .map_err(|error| error.to_string())
         });
         driver_state = node.lock_state();
     }
     match &pg.server {
         Server::Primary(primary) if is_holder => {
-            driver_state.memory
+            driver_state
+                .memory
                 .track_standbys(state, primary, &reports, lease.left(), now);
             let has_lease = (lease.valid() || lease.suspended) && lease.epoch == state.epoch;
             let since = driver_state.memory.adopting_since.get_or_insert(now);
@@ -396,7 +417,10 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
                 .is_some_and(|since| now.since(since) >= STEADY_STREAMING);
             // A standby that replays WAL from the archive makes progress without streaming.
             let end = standby.position.lsn.max(standby.replay);
-            let made_progress = driver_state.last_wal_end.replace(end).is_none_or(|before| end > before);
+            let made_progress = driver_state
+                .last_wal_end
+                .replace(end)
+                .is_none_or(|before| end > before);
             if steady {
                 driver_state.last_copy_source = None;
                 // A standby cluster's epoch never changes.

@@ -3,7 +3,7 @@
 use super::Clock;
 use super::coordinator::Coordinator;
 use super::node::Node;
-use super::peers::{Peers, envelope, call_with_timeout};
+use super::peers::{Peers, call_with_timeout, envelope};
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
 use agent_core::time::MonoTime;

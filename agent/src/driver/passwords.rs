@@ -19,7 +19,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn are_pending(node: &Node, view: &NodeView<'_>) -> bool {
     let wanted = credentials(&view.state);
     matches!(view.pg.server, Server::Primary(_) | Server::Standby(_))
-        && node.lock_state().credentials.as_ref().is_some_and(|it| *it != wanted)
+        && node
+            .lock_state()
+            .credentials
+            .as_ref()
+            .is_some_and(|it| *it != wanted)
 }
 
 /// Runs until shutdown. `current` is what the server was last given; the replicated state may already be newer.

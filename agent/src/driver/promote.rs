@@ -1,7 +1,7 @@
 //! Promotes a standby, and opens it to clients once the first commit of its epoch is acknowledged.
 
-use super::node::{BackgroundTask, Node, ManagedServer, server_conf};
-use super::actions::{PerformError, spawn_background, record_event, server_of, propose_until_committed};
+use super::actions::{PerformError, propose_until_committed, record_event, server_of, spawn_background};
+use super::node::{BackgroundTask, ManagedServer, Node, server_conf};
 use super::restore;
 use crate::integrations::HookEvent;
 use agent_core::cluster::{Cause, ClusterState, Command};
@@ -43,12 +43,18 @@ pub(super) async fn promote(
     let primary_conf = server_conf(&conf);
     let promoting = async {
         if let Some(pledged) = state.granted_at {
-            server.instance.replay_to(pledged, PROMOTION_STALL_TIMEOUT).await?;
+            server
+                .instance
+                .replay_to(pledged, PROMOTION_STALL_TIMEOUT)
+                .await?;
         }
         reconcile_slots(node, server, &state).await;
         server.instance.begin_promotion(grant.timeline()).await?;
         let configuring = async { Ok(server.instance.reconfigure(&primary_conf).await) };
-        tokio::try_join!(server.instance.promote(grant.timeline(), PROMOTION_STALL_TIMEOUT), configuring)
+        tokio::try_join!(
+            server.instance.promote(grant.timeline(), PROMOTION_STALL_TIMEOUT),
+            configuring
+        )
     };
     match promoting.await {
         Ok((position, configured)) => {
@@ -112,7 +118,9 @@ async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &Clust
             .iter()
             .any(|it| name.starts_with(it))
     };
-    let is_lost = |name: &&String| !is_internal(name) && local_slots.is_some_and(|local_slots| !local_slots.contains(name));
+    let is_lost = |name: &&String| {
+        !is_internal(name) && local_slots.is_some_and(|local_slots| !local_slots.contains(name))
+    };
     let lost: Vec<&str> = names.iter().filter(is_lost).map(String::as_str).collect();
     if !lost.is_empty() {
         let text = format!(

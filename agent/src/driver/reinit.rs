@@ -2,8 +2,8 @@
 //!
 //! Every check runs before the server stops: a standby that cannot be replaced keeps serving.
 
-use super::node::{Node, ManagedServer};
 use super::actions::{PerformError, record_event, stop};
+use super::node::{ManagedServer, Node};
 use agent_core::cluster::{Command, ProcedureCommand};
 use agent_core::decide::node::REINIT_REQUESTED;
 use agent_core::ids::Epoch;
@@ -58,7 +58,10 @@ pub(super) enum ReinitError {
     NotReplicated,
 }
 
-async fn run_blocking_check(instance: &Instance, work: fn(&Instance) -> Result<(), PgError>) -> Result<(), PgError> {
+async fn run_blocking_check(
+    instance: &Instance,
+    work: fn(&Instance) -> Result<(), PgError>,
+) -> Result<(), PgError> {
     let instance = instance.clone();
     let done = tokio::task::spawn_blocking(move || work(&instance)).await;
     done.map_err(|error| PgError::Process {
@@ -93,8 +96,11 @@ pub(super) async fn set_data_aside(
     }
     {
         let driver_state = node.lock_state();
-        if let (None, None, Some((at, message))) = (recorded, driver_state.reinit.request, &driver_state.reinit.blocked)
-            && node.clock.now().since(*at) < RECHECK_INTERVAL
+        if let (None, None, Some((at, message))) = (
+            recorded,
+            driver_state.reinit.request,
+            &driver_state.reinit.blocked,
+        ) && node.clock.now().since(*at) < RECHECK_INTERVAL
         {
             return Err(ReinitError::StillBlocked(message.clone()).into());
         }
@@ -124,7 +130,11 @@ pub(super) async fn set_data_aside(
         }
         None => {
             let mut driver_state = node.lock_state();
-            driver_state.reinit.request.take().filter(|_| driver_state.memory.copy_ordered)
+            driver_state
+                .reinit
+                .request
+                .take()
+                .filter(|_| driver_state.memory.copy_ordered)
         }
     };
     let result = replace(node, server, why, source, epoch, request).await;

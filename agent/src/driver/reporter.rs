@@ -1,7 +1,7 @@
 //! Sends this node's report to the coordinator, periodically and after important changes.
 
 use super::node::Node;
-use super::peers::{Peers, envelope, call_with_timeout};
+use super::peers::{Peers, call_with_timeout, envelope};
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
 use agent_core::view::{
@@ -31,7 +31,11 @@ pub fn report(node: &Node) -> NodeReport {
         let is_up = matches!(pg.server, Server::Standby(_) | Server::Primary(_));
         is_up && pg.postmaster_pid.is_some() && pg.postmaster_pid == driver_state.started
     });
-    let restarted_for = driver_state.memory.restarted_for.clone().filter(|_| new_server_is_up);
+    let restarted_for = driver_state
+        .memory
+        .restarted_for
+        .clone()
+        .filter(|_| new_server_is_up);
     let holder = (state.holder == Some(node.id())).then(|| HolderReport {
         epoch: state.epoch,
         left: if lease.epoch == state.epoch {
@@ -40,7 +44,9 @@ pub fn report(node: &Node) -> NodeReport {
             Duration::ZERO
         },
         gate_open: driver_state.memory.gate == Some(state.epoch),
-        fenced: driver_state.receipt.filter(|receipt| receipt.epoch == state.epoch),
+        fenced: driver_state
+            .receipt
+            .filter(|receipt| receipt.epoch == state.epoch),
     });
     NodeReport {
         node: node.id(),

@@ -4,14 +4,14 @@
 //! moved back or the restored server is promoted. While the marker exists, the server starts only with its recovery
 //! target.
 
+use super::actions::{PerformError, record_event, server_of};
 use super::data_state::DataState;
 use super::node::{Node, run_blocking};
-use super::actions::{PerformError, record_event, server_of};
 use agent_core::cluster::{Command, RestoreCommand, RestoreTarget};
 use agent_core::decide::node::RestoredData;
 use agent_core::ids::RequestId;
-use agent_ports::durable;
 use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::durable;
 use agent_ports::{ActiveRecoveryPlan, Restores};
 use agent_postgres::{PgError, Recovery, StopMode};
 use serde::{Deserialize, Serialize};
@@ -85,7 +85,10 @@ impl RestoreMarkerFile {
     }
 
     fn store(&self, marker: &RestoreMarker) -> io::Result<()> {
-        durable::replace(&self.path, checksummed::encode(&serde_json::to_string(marker)?).as_bytes())
+        durable::replace(
+            &self.path,
+            checksummed::encode(&serde_json::to_string(marker)?).as_bytes(),
+        )
     }
 
     fn remove(&self) -> io::Result<()> {
@@ -128,7 +131,10 @@ async fn set_marker(node: &Node, marker: Option<RestoreMarker>) -> io::Result<()
 /// Returns the recovery target that the server must start with, if its data is restored and not yet promoted.
 pub(super) fn recovery(node: &Node) -> Option<Recovery> {
     let driver_state = node.lock_state();
-    let marker = driver_state.restored.as_ref().filter(|marker| marker.data.ready)?;
+    let marker = driver_state
+        .restored
+        .as_ref()
+        .filter(|marker| marker.data.ready)?;
     Some(Recovery {
         settings: marker.settings.clone(),
     })
@@ -139,7 +145,8 @@ pub(super) fn recovery(node: &Node) -> Option<Recovery> {
 pub(super) fn may_report_position(node: &Node) -> bool {
     let state = node.consensus.state();
     let driver_state = node.lock_state();
-    driver_state.memory
+    driver_state
+        .memory
         .restored
         .as_ref()
         .is_none_or(|restored| restored.may_report_position(&state))
@@ -149,7 +156,8 @@ pub(super) fn may_report_position(node: &Node) -> bool {
 pub(crate) fn resume_wal_supply(node: &Node, restores: &dyn Restores) {
     let order = {
         let driver_state = node.lock_state();
-        driver_state.restored
+        driver_state
+            .restored
             .as_ref()
             .filter(|marker| marker.data.ready)
             .map(RestoreMarker::recovery_request)
@@ -219,7 +227,11 @@ async fn try_restore(
     applied.conf = None;
     server.instance.stop(StopMode::Immediate, STOP_TIMEOUT).await?;
     server.instance.wait_exit(STOP_TIMEOUT).await?;
-    let previous = node.lock_state().restored.clone().filter(|marker| marker.data.id == *id);
+    let previous = node
+        .lock_state()
+        .restored
+        .clone()
+        .filter(|marker| marker.data.id == *id);
     if let (true, Some(marker)) = (resumes, &previous) {
         // Keep the same backup. A plan from a newer one would omit WAL that this server still needs.
         target.backup = Some(marker.data.backup.clone());
@@ -285,7 +297,12 @@ pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(),
     let server = server_of(&node)?;
     let mut applied = server.operation_lock.lock().await;
     applied.conf = None;
-    let Some(marker) = node.lock_state().restored.clone().filter(|marker| marker.data.id == id) else {
+    let Some(marker) = node
+        .lock_state()
+        .restored
+        .clone()
+        .filter(|marker| marker.data.id == id)
+    else {
         return Ok(());
     };
     set_wal_supply(&node, None)?;

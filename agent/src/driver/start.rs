@@ -1,7 +1,7 @@
 //! Starts the local server, and completes a pending restart.
 
-use super::node::{Node, ManagedServer, startup_conf};
 use super::actions::PerformError;
+use super::node::{ManagedServer, Node, startup_conf};
 use super::restore;
 use crate::integrations::HookEvent;
 use agent_core::decide::node::Conf;

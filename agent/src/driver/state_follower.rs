@@ -170,7 +170,10 @@ mod tests {
     fn any_node_settles_once_without_a_holder() {
         let mut state = unsettled();
         state.holder = None;
-        assert_eq!(settled_version(&state, NodeId(2), &LeaseStatus::default()), Some(8));
+        assert_eq!(
+            settled_version(&state, NodeId(2), &LeaseStatus::default()),
+            Some(8)
+        );
         state.voters.drop_old_sets(8);
         assert_eq!(settled_version(&state, NodeId(2), &LeaseStatus::default()), None);
     }

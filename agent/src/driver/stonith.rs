@@ -3,12 +3,12 @@
 
 use super::coordinator::Coordinator;
 use super::node::Node;
-use super::peers::{Peers, envelope, call_with_timeout};
+use super::peers::{Peers, call_with_timeout, envelope};
 use agent_core::cluster::{ClusterState, Command, StonithMode, StonithProof};
 use agent_core::decide::cluster::StonithProgress;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
-use agent_fencing::stonith::{PowerOffProof, Power};
+use agent_fencing::stonith::{Power, PowerOffProof};
 use agent_ports::wall_time::stamp as wall;
 use agent_ports::{DeviceTest, FenceDevices, ProposeError};
 use futures::future::BoxFuture;
@@ -132,7 +132,13 @@ impl Coordinator {
     }
 }
 
-fn stonith_proof(node: &Node, target: NodeId, epoch: Epoch, began: WallTime, off: PowerOffProof) -> StonithProof {
+fn stonith_proof(
+    node: &Node,
+    target: NodeId,
+    epoch: Epoch,
+    began: WallTime,
+    off: PowerOffProof,
+) -> StonithProof {
     StonithProof {
         epoch,
         node: target,
@@ -181,7 +187,8 @@ pub(super) async fn run_device_request(node: &Node, target: NodeId, off: bool) -
             let mut error = String::new();
             let state = node.consensus.state();
             if off && state.holder == Some(target) {
-                let stonith_proof = stonith_proof(node, target, state.epoch, started.1, device_result.clone());
+                let stonith_proof =
+                    stonith_proof(node, target, state.epoch, started.1, device_result.clone());
                 error = commit_proof(node, stonith_proof).await.err().unwrap_or_default();
             }
             FenceReply {
@@ -262,7 +269,9 @@ impl FenceDevices for DriverDevices {
     fn test(&self, target: NodeId) -> BoxFuture<'_, Vec<DeviceTest>> {
         let state = self.node.consensus.state();
         let others: Vec<NodeId> = state.members.keys().copied().filter(|by| *by != target).collect();
-        let requests = others.into_iter().map(move |by| self.request_from(by, target, false));
+        let requests = others
+            .into_iter()
+            .map(move |by| self.request_from(by, target, false));
         Box::pin(futures::future::join_all(requests))
     }
 

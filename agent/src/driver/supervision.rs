@@ -1,8 +1,8 @@
 //! The driver's gRPC service, which agents use to exchange reports, promises and pledges.
 
 use super::coordinator::Coordinator;
-use super::node::{Node, ManagedServer, server_conf};
 use super::local_server::try_settings;
+use super::node::{ManagedServer, Node, server_conf};
 use super::restore::may_report_position;
 use super::stonith::run_device_request;
 use crate::lease::ReleaseAnswer;
@@ -120,10 +120,12 @@ impl Supervision for SupervisionService {
         let wait_for = (request.wait_for_lsn > 0).then_some(Lsn(request.wait_for_lsn));
         let answer = match release(&self.node, Epoch(request.epoch), receipt, wait_for).await {
             Ok(ReleaseOutcome::Pledged(pledged_release)) => release_reply::Answer::Pledged(Pledged {
-                position: pledged_release.position.map(|position| proto::supervision::Position {
-                    timeline: position.timeline.0,
-                    lsn: position.lsn.0,
-                }),
+                position: pledged_release
+                    .position
+                    .map(|position| proto::supervision::Position {
+                        timeline: position.timeline.0,
+                        lsn: position.lsn.0,
+                    }),
                 data: pledged_release.data.map(|data| data.0),
                 newest_timeline: pledged_release.newest_timeline.map(|timeline| timeline.0),
             }),
@@ -149,7 +151,9 @@ impl Supervision for SupervisionService {
         if target == self.node.id() {
             return Err(Status::invalid_argument("a node cannot power itself off"));
         }
-        Ok(Response::new(run_device_request(&self.node, target, request.off).await))
+        Ok(Response::new(
+            run_device_request(&self.node, target, request.off).await,
+        ))
     }
 
     async fn probe_site(

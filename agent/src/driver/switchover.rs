@@ -3,14 +3,14 @@
 //! Writes stop for as long as the shutdown checkpoint and the target's replay take. The primary rehearses both while it
 //! still serves clients, and proceeds only after a rehearsal that was short enough.
 
-use super::node::{Node, ManagedServer};
-use super::actions::{server_of, propose_until_committed};
+use super::actions::{propose_until_committed, server_of};
+use super::node::{ManagedServer, Node};
 use crate::integrations::PauseError;
 use agent_core::cluster::{Command, Switchover};
 use agent_core::decide::cluster::switchover_checks;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::Lsn;
-use agent_core::units::{Size, HumanDuration};
+use agent_core::units::{HumanDuration, Size};
 use agent_core::view::{Preparation, Server};
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::PgError;
@@ -169,10 +169,11 @@ impl Preparer<'_> {
             return Some("the primary is not responding".to_owned());
         };
         let name = state.name_of(to);
-        let senders = primary
-            .standbys
-            .iter()
-            .filter(|sender| state.parse_application_name(to, &sender.application_name).is_some());
+        let senders = primary.standbys.iter().filter(|sender| {
+            state
+                .parse_application_name(to, &sender.application_name)
+                .is_some()
+        });
         let Some(replayed) = senders.map(|sender| sender.replay).max() else {
             return Some(format!("node \"{name}\" is not streaming from the primary"));
         };
@@ -196,7 +197,10 @@ impl Preparer<'_> {
         let rule = state.sync_rule()?;
         let is_ready = |member: &&NodeId| {
             primary.standbys.iter().any(|sender| {
-                sender.replay >= mark && state.parse_application_name(**member, &sender.application_name).is_some()
+                sender.replay >= mark
+                    && state
+                        .parse_application_name(**member, &sender.application_name)
+                        .is_some()
             })
         };
         let ready = rule.members.iter().filter(is_ready).count();

@@ -1,6 +1,6 @@
 //! Archives and removes WAL when the server cannot: on a full volume, and on a former primary.
 
-use super::node::{Node, ManagedServer};
+use super::node::{ManagedServer, Node};
 use agent_core::pg::{ControlFile, Lsn};
 use agent_core::view::Server;
 use agent_postgres::{Backlog, PgError};
@@ -103,7 +103,11 @@ fn is_managed(node: &Node) -> bool {
         || state.maintenance.contains(&node.id())
         || state.fenced.contains_key(&node.id());
     let driver_state = node.lock_state();
-    usable && !suspended && driver_state.job.is_none() && driver_state.restored.is_none() && !driver_state.memory.broken
+    usable
+        && !suspended
+        && driver_state.job.is_none()
+        && driver_state.restored.is_none()
+        && !driver_state.memory.broken
 }
 
 /// The other members' control files, by slot name.

@@ -86,7 +86,10 @@ impl HookFiles {
     /// agent's.
     #[must_use]
     pub fn new(state_dir: &std::path::Path, is_upgrade_agent: bool) -> HookFiles {
-        let shared = state_dir.parent().filter(|_| is_upgrade_agent).unwrap_or(state_dir);
+        let shared = state_dir
+            .parent()
+            .filter(|_| is_upgrade_agent)
+            .unwrap_or(state_dir);
         HookFiles {
             promoted: state_dir.join("hooks.promoted"),
             lock: shared.join("hooks.lock"),
@@ -189,7 +192,12 @@ async fn run_all(
             }
             let superseded = || {
                 let latest_event_epoch = Epoch(newest.load(Ordering::SeqCst));
-                is_superseded(event.moment, event.epoch, latest_event_epoch, consensus.state().epoch)
+                is_superseded(
+                    event.moment,
+                    event.epoch,
+                    latest_event_epoch,
+                    consensus.state().epoch,
+                )
             };
             let outcome = run_with_retries(hook, &event, consensus.as_ref(), superseded).await;
             has_run = true;
@@ -334,7 +342,11 @@ mod tests {
             (HookEvent::Demotion, third, fourth, false),
             (HookEvent::Demotion, fourth, fourth, true),
         ] {
-            assert_eq!(is_superseded(moment, third, latest_event_epoch, newest), superseded, "{moment:?}");
+            assert_eq!(
+                is_superseded(moment, third, latest_event_epoch, newest),
+                superseded,
+                "{moment:?}"
+            );
         }
     }
 }

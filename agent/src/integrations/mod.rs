@@ -2,10 +2,10 @@
 //!
 //! They make no decisions, and the agent waits for them only if the operator has configured that.
 
-mod vip;
 mod hooks;
 mod pgbouncer;
+mod vip;
 
-pub use vip::{Addresses, IpNet};
-pub use hooks::{HookFiles, Hooks, HookEvent};
+pub use hooks::{HookEvent, HookFiles, Hooks};
 pub use pgbouncer::{PauseError, PoolerEvent, Poolers};
+pub use vip::{Addresses, IpNet};

@@ -55,7 +55,12 @@ impl Addresses {
 
     /// Records an authenticated datagram and its source address, if it is the latest from its sender. Returns whether
     /// it is. A datagram from an unknown node always counts as new.
-    pub(super) fn record_datagram(&mut self, datagram: &Datagram, from: SocketAddr, now: ClockReading) -> bool {
+    pub(super) fn record_datagram(
+        &mut self,
+        datagram: &Datagram,
+        from: SocketAddr,
+        now: ClockReading,
+    ) -> bool {
         let Some(peer) = self.0.get_mut(&datagram.from) else {
             return true;
         };

@@ -182,9 +182,12 @@ impl LinkState {
         kill_at: Option<ClockReading>,
         now: ClockReading,
     ) -> Option<Frame> {
-        let (epoch, _) = self.last_sent.filter(|last_sent| held.is_none_or(|held| held == *last_sent))?;
+        let (epoch, _) = self
+            .last_sent
+            .filter(|last_sent| held.is_none_or(|held| held == *last_sent))?;
         let is_past_deadline = self.confirmed.is_some_and(|until| now.any_reached(until));
-        let awaits_freeze = is_past_deadline && self.deferral == Deferral::Promised && self.unanswered_since.is_none();
+        let awaits_freeze =
+            is_past_deadline && self.deferral == Deferral::Promised && self.unanswered_since.is_none();
         // After the end of the lease, the agent kills the server itself. An earlier agent may have left a deferral.
         let is_cancelable = self.confirmed.is_some() && !is_past_deadline && held.is_some();
         if kill_at.is_none() && !is_cancelable {
@@ -213,7 +216,9 @@ impl LinkState {
             _ => None,
         };
         match frame {
-            Frame::Armed { epoch, until } if self.last_sent.is_some_and(|(last_sent, _)| last_sent == epoch) => {
+            Frame::Armed { epoch, until }
+                if self.last_sent.is_some_and(|(last_sent, _)| last_sent == epoch) =>
+            {
                 // The guard thaws the server when it accepts a deadline in the future.
                 if self.confirmed.replace(until) != Some(until) && self.deferral == Deferral::Frozen {
                     self.deferral = Deferral::Promised;
@@ -228,7 +233,10 @@ impl LinkState {
                 };
                 None
             }
-            Frame::Idle { fenced } => self.last_sent.map(|(last_sent, _)| last_sent).filter(|last_sent| *last_sent <= fenced),
+            Frame::Idle { fenced } => self
+                .last_sent
+                .map(|(last_sent, _)| last_sent)
+                .filter(|last_sent| *last_sent <= fenced),
             _ => None,
         }
     }
@@ -292,7 +300,11 @@ mod tests {
         state.on_frame(armed(100), at(2));
         assert_eq!(state.confirmed, Some(at(100)));
         assert_eq!(state.next_frame(Some((EPOCH, at(125))), at(25)), arm(125));
-        assert_eq!(state.confirmed, Some(at(100)), "the guard has not confirmed it yet");
+        assert_eq!(
+            state.confirmed,
+            Some(at(100)),
+            "the guard has not confirmed it yet"
+        );
     }
 
     #[test]
@@ -328,7 +340,10 @@ mod tests {
         state.on_frame(armed(100), at(1));
         assert!(state.next_deferral_frame(None, kill_at, at(50)).is_some());
         state.on_frame(armed(100), at(51));
-        assert!(state.has_expired(at(100), within), "an older guard promises nothing");
+        assert!(
+            state.has_expired(at(100), within),
+            "an older guard promises nothing"
+        );
         state.on_frame(deferred(false), at(52));
         assert_eq!(state.next_deferral_frame(None, kill_at, at(99)), None);
         assert!(state.next_deferral_frame(None, kill_at, at(100)).is_some());
@@ -363,6 +378,9 @@ mod tests {
         assert_eq!(state.on_frame(Frame::Idle { fenced: EPOCH }, at(0)), None);
         state.next_frame(Some((Epoch(4), at(100))), at(1));
         assert_eq!(state.on_frame(Frame::Idle { fenced: EPOCH }, at(2)), None);
-        assert_eq!(state.on_frame(Frame::Idle { fenced: Epoch(4) }, at(3)), Some(Epoch(4)));
+        assert_eq!(
+            state.on_frame(Frame::Idle { fenced: Epoch(4) }, at(3)),
+            Some(Epoch(4))
+        );
     }
 }

@@ -17,5 +17,5 @@ mod thread;
 mod wire;
 
 pub use pledge::{Pledge, PledgeError, PledgeFile};
-pub use shared::{Fences, PacketFilterError, Lease, LeaseStatus, ReleaseAnswer};
+pub use shared::{Fences, Lease, LeaseStatus, PacketFilterError, ReleaseAnswer};
 pub use thread::{StartError, start};

@@ -17,7 +17,7 @@ use agent_core::units::HumanDuration;
 use agent_core::view::{FenceReceipt, VoterReport};
 use agent_fencing::Fencer;
 use agent_fencing::guard::Guard;
-use agent_fencing::kernel_lease::{KernelLease, KernelLeaseError, FilterState};
+use agent_fencing::kernel_lease::{FilterState, KernelLease, KernelLeaseError};
 use agent_ports::resolver::AddressCache;
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -171,7 +171,9 @@ impl Shared {
         if let Some(kernel) = &self.kernel
             && before.deadline != status.deadline
         {
-            let filter_state = status.deadline.map_or(FilterState::Closed, FilterState::OpenUntil);
+            let filter_state = status
+                .deadline
+                .map_or(FilterState::Closed, FilterState::OpenUntil);
             kernel.request_state(status.epoch, filter_state);
         }
         if let Some(kernel) = self.kernel.as_ref().filter(|_| {
@@ -246,7 +248,11 @@ impl Lease {
         let mut lease_state = self.shared.lock();
         lease_state.me = me;
         let key = Key::derive(&state.cluster_id, state.secrets.replication_password.expose());
-        if let Some(former) = lease_state.key.replace(key.clone()).filter(|former| *former != key) {
+        if let Some(former) = lease_state
+            .key
+            .replace(key.clone())
+            .filter(|former| *former != key)
+        {
             lease_state.former_key = Some((former, clock::read().plus(FORMER_KEY_GRACE)));
         }
         lease_state
@@ -301,7 +307,10 @@ impl Lease {
     pub fn refresh_addresses(&self) {
         let now = clock::read();
         let lease_state = self.shared.lock();
-        let others = lease_state.peers.names().filter(|(node, ..)| *node != lease_state.me);
+        let others = lease_state
+            .peers
+            .names()
+            .filter(|(node, ..)| *node != lease_state.me);
         let lookups: Vec<(NodeId, String, Duration)> = others
             .map(|(node, name, heard)| {
                 let age = match lease_state.is_silent(heard, now) {
@@ -336,7 +345,11 @@ impl Lease {
     ///
     /// Fails if the file cannot be written. The voter then still gives shorter promises.
     pub fn allow_promises(&self, limit: Duration) -> Result<(), PledgeError> {
-        let _write_guard = self.shared.pledge_write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self
+            .shared
+            .pledge_write_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let pledge = {
             let lease_state = self.shared.lock();
             if lease_state.voter.promise_limit() >= limit {
@@ -384,7 +397,11 @@ impl Lease {
     ///
     /// Fails if the pledge cannot be written. The voter still rejects earlier epochs, but the pledge is not reported.
     pub fn release(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Result<ReleaseAnswer, PledgeError> {
-        let _write_guard = self.shared.pledge_write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _write_guard = self
+            .shared
+            .pledge_write_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let pledge = {
             let mut lease_state = self.shared.lock();
             if let Some(receipt) = receipt {
@@ -424,7 +441,11 @@ impl Lease {
     /// Ends the lease of `epoch` early, before its server has been fenced.
     pub fn stop_renewing(&self, epoch: Epoch) {
         let mut lease_state = self.shared.lock();
-        if let Some(holder) = lease_state.holder.as_mut().filter(|holder| holder.epoch() <= epoch) {
+        if let Some(holder) = lease_state
+            .holder
+            .as_mut()
+            .filter(|holder| holder.epoch() <= epoch)
+        {
             holder.end();
         }
         self.shared.publish(&lease_state);

@@ -116,7 +116,9 @@ impl LeaseState {
     /// Returns the holder states with a valid lease. There are two during an uninterrupted change of epoch, and the
     /// later deadline then applies.
     fn valid_holders(&self, now: ClockReading) -> impl Iterator<Item = &Holder> {
-        let holders = [self.holder.as_ref(), self.previous_holder.as_ref()].into_iter().flatten();
+        let holders = [self.holder.as_ref(), self.previous_holder.as_ref()]
+            .into_iter()
+            .flatten();
         holders.filter(move |holder| holder.is_valid(now))
     }
 
@@ -200,7 +202,9 @@ impl LeaseState {
 
     /// Returns how long this node is bound to epochs below `next`, as a voter or by its own valid lease.
     pub(super) fn bound_for(&self, next: Epoch, now: ClockReading) -> Duration {
-        let own_holders = [self.holder.as_ref(), self.previous_holder.as_ref()].into_iter().flatten();
+        let own_holders = [self.holder.as_ref(), self.previous_holder.as_ref()]
+            .into_iter()
+            .flatten();
         let held = own_holders
             .filter(|holder| holder.epoch() < next && holder.is_valid(now))
             .filter_map(Holder::deadline);
@@ -269,7 +273,9 @@ impl LeaseState {
 
     /// Records that voter `by` has acknowledged a renewal of `epoch`.
     fn acknowledged(&mut self, epoch: Epoch, round: u64, by: NodeId, now: ClockReading) {
-        let holders = [self.holder.as_mut(), self.previous_holder.as_mut()].into_iter().flatten();
+        let holders = [self.holder.as_mut(), self.previous_holder.as_mut()]
+            .into_iter()
+            .flatten();
         for holder in holders.filter(|holder| holder.epoch() == epoch) {
             if holder.on_ack(round, by, &self.voters, now)
                 && let Some(deadline) = holder.deadline()
@@ -303,8 +309,8 @@ impl LeaseState {
             return None;
         }
         let is_reply = !matches!(datagram.kind, Kind::Renew { .. });
-        let is_new =
-            (!is_reply || datagram.incarnation == self.incarnation) && self.peers.record_datagram(&datagram, from, now);
+        let is_new = (!is_reply || datagram.incarnation == self.incarnation)
+            && self.peers.record_datagram(&datagram, from, now);
         // Ignore a repeated renewal, whatever its sender. It would bind this voter for longer than the lease holder
         // asked.
         if !is_reply && !is_new {
@@ -426,7 +432,11 @@ mod tests {
     #[test]
     fn expiry_before_next_confirmation_fences_the_server() {
         let mut holders = granted_again(4);
-        assert_eq!(holders.expired_epoch(at(99)), None, "the lease of epoch 5 still holds");
+        assert_eq!(
+            holders.expired_epoch(at(99)),
+            None,
+            "the lease of epoch 5 still holds"
+        );
         assert_eq!(holders.expired_epoch(at(150)), Some(Epoch(6)));
     }
 }

@@ -51,7 +51,9 @@ impl Lease {
             let renewed = self.status().renewed;
             self.shared.lock().next_renewal = clock::read();
             self.wake();
-            kernel.wait_until_applied(kernel.keep_connections(keep_until(restart_deadline))).await;
+            kernel
+                .wait_until_applied(kernel.keep_connections(keep_until(restart_deadline)))
+                .await;
             while self.status().renewed == renewed {
                 tokio::time::sleep(POLL).await;
             }

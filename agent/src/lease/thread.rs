@@ -49,7 +49,14 @@ pub fn start(
     incarnation: u64,
     fences: Fences,
 ) -> Result<Lease, StartError> {
-    start_with_resolver(AddressCache::default(), address, state_dir, promise, incarnation, fences)
+    start_with_resolver(
+        AddressCache::default(),
+        address,
+        state_dir,
+        promise,
+        incarnation,
+        fences,
+    )
 }
 
 fn start_with_resolver(

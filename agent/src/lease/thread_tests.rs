@@ -119,7 +119,13 @@ fn finds_moved_voter_and_learns_holder_address() {
     let (holder, voter) = (start_node(&records, 1), start_node(&records, 1));
     // The voter's old address, which no longer replies.
     let before = UdpSocket::bind("127.0.0.1:0").expect("a port");
-    let set_record = |address| records.0.lock().expect("not poisoned").insert("w:7".to_owned(), address);
+    let set_record = |address| {
+        records
+            .0
+            .lock()
+            .expect("not poisoned")
+            .insert("w:7".to_owned(), address)
+    };
     set_record(before.local_addr().expect("bound"));
     // The voter cannot resolve the lease holder's name.
     let state = state(&["dead:7", "w:7"]);

@@ -39,7 +39,9 @@ pub(super) fn plan(space: DiskSpace, allocated: u64, target: u64) -> BallastActi
     match allocated {
         0 if target > 0 && has_space => BallastAction::Create,
         0 => BallastAction::Keep,
-        _ if is_full(space, target) || target == 0 || (!has_target_size && has_space) => BallastAction::Release,
+        _ if is_full(space, target) || target == 0 || (!has_target_size && has_space) => {
+            BallastAction::Release
+        }
         _ => BallastAction::Keep,
     }
 }

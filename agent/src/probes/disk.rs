@@ -96,10 +96,13 @@ impl ProbeTarget {
     /// Measures the free space and maintains the ballast file.
     fn inspect(&self, ballast: u64) -> Disk {
         let space = self.volume.space();
-        let allocated = space.as_ref().map_err(|error| error.to_string()).and_then(|space| {
-            let allocated = self.volume.maintain_ballast(ballast, *space);
-            allocated.map_err(|error| error.to_string())
-        });
+        let allocated = space
+            .as_ref()
+            .map_err(|error| error.to_string())
+            .and_then(|space| {
+                let allocated = self.volume.maintain_ballast(ballast, *space);
+                allocated.map_err(|error| error.to_string())
+            });
         let dir = self.volume.dir.display();
         let ballast_bytes = allocated.unwrap_or_else(|error| {
             tracing::debug!(folder = %dir, error, "could not maintain the ballast file");
@@ -117,7 +120,12 @@ impl ProbeTarget {
     }
 }
 
-fn record_write(probe_state: &DiskProbeState, target: &ProbeTarget, written: Result<(), Error>, last_error: &mut String) {
+fn record_write(
+    probe_state: &DiskProbeState,
+    target: &ProbeTarget,
+    written: Result<(), Error>,
+    last_error: &mut String,
+) {
     let message = written
         .as_ref()
         .err()

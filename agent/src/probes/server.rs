@@ -2,7 +2,7 @@
 
 use super::stopwatch::Stopwatch;
 use super::{Shared, lock};
-use agent_postgres::{ProbeOutcome, CommitProbe, Instance, SessionProbe, NO_TIMEOUT};
+use agent_postgres::{CommitProbe, Instance, NO_TIMEOUT, ProbeOutcome, SessionProbe};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 

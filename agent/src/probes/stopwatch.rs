@@ -39,9 +39,9 @@ impl Stopwatch {
 
     /// Adds the time since the last tick, and returns the current state.
     pub(super) fn tick(&mut self, now: Instant) -> ProbeStatus {
-        let step = self
-            .last_tick
-            .map_or(Duration::ZERO, |last_tick| now.saturating_duration_since(last_tick));
+        let step = self.last_tick.map_or(Duration::ZERO, |last_tick| {
+            now.saturating_duration_since(last_tick)
+        });
         self.last_tick = Some(now);
         if self.in_flight || self.has_failed {
             self.silence += step.min(MAX_STEP);

@@ -1,14 +1,17 @@
 //! The steps of an upgrade by logical replication, on the old cluster's primary.
 
+use super::primary::{Primary, connect, fetch_new_cluster, query_without_timeout};
 use super::replication::health::ReplicationStatus;
-use super::replication::{self, SubscriptionStart, ReplicationLink};
-use super::primary::{Primary, query_without_timeout, connect, fetch_new_cluster};
-use super::replication::schema::{self, Database, ClientPrograms};
+use super::replication::schema::{self, ClientPrograms, Database};
+use super::replication::{self, ReplicationLink, SubscriptionStart};
 use super::service::set_new_cluster_admission;
-use super::{Upgrades, find_bin_dir, plan::disk_space, finish::cleanup, cutover::cutover_database, cutover::not_valid_constraints};
+use super::{
+    Upgrades, cutover::cutover_database, cutover::not_valid_constraints, find_bin_dir, finish::cleanup,
+    plan::disk_space,
+};
 use agent_core::cluster::{
-    ClusterState, ProcedureKind, StepError, Upgrade, UpgradeCommand, UpgradeHealth, UpgradeRequest, UpgradePhase,
-    WorkUnit,
+    ClusterState, ProcedureKind, StepError, Upgrade, UpgradeCommand, UpgradeHealth, UpgradePhase,
+    UpgradeRequest, WorkUnit,
 };
 use agent_core::ids::Epoch;
 use agent_core::redact;
@@ -96,7 +99,9 @@ impl UpgradeExecutor<'_> {
 
     pub(super) async fn copy(&self) -> Result<(), StepError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
-        let system_id = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?.system_id;
+        let system_id = fetch_new_cluster(self.upgrades, self.state, self.upgrade)
+            .await?
+            .system_id;
         let bin_dir = find_bin_dir(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?;
         let programs = ClientPrograms {
             server: self.server,
@@ -270,10 +275,9 @@ impl UpgradeExecutor<'_> {
                 database,
             };
             if request != Some(UpgradeRequest::Finish)
-                && let Some(gap) = link
-                    .gap()
-                    .await?
-                    .or_else(|| diverged.then(|| replication::Gap::PublisherLostCommits(database.name.clone())))
+                && let Some(gap) = link.gap().await?.or_else(|| {
+                    diverged.then(|| replication::Gap::PublisherLostCommits(database.name.clone()))
+                })
             {
                 let why = format!("rollback is no longer possible: {gap}; run `pgctl upgrade finish`");
                 let health = UpgradeHealth {
@@ -336,7 +340,11 @@ impl UpgradeExecutor<'_> {
             cleanup::drop_objects(&old, &databases).await?;
             if self.upgrade.copies_files {
                 let failures = schema::update_extensions(&new, &databases).await?;
-                remarks.extend(failures.iter().map(|why| format!("could not update extension {why}")));
+                remarks.extend(
+                    failures
+                        .iter()
+                        .map(|why| format!("could not update extension {why}")),
+                );
             }
             cleanup::drop_objects(&new, &databases).await?;
             cleanup::drop_role(session.as_ref()).await?;
@@ -360,7 +368,11 @@ impl UpgradeExecutor<'_> {
 }
 
 /// Chooses the commit mode of each subscription: see [`crate::upgrade::replication::continuity`].
-async fn adapt_commits(from: &Primary, to: &Primary, databases: &[Database]) -> Result<ReplicationStatus, String> {
+async fn adapt_commits(
+    from: &Primary,
+    to: &Primary,
+    databases: &[Database],
+) -> Result<ReplicationStatus, String> {
     let mut replication = ReplicationStatus::Current;
     // Each database takes a connection on both primaries.
     for batch in databases.chunks(4) {

@@ -4,27 +4,14 @@
 //! primary executes it. That executor is stateless: each step first inspects what exists, so any other agent can resume
 //! it.
 //!
+//! * `plan`: finds blockers before the upgrade starts.
 //! * `steps`, `executor`: the procedure runner's interface, and the steps.
-//! * `pg_upgrade.rs`: the offline method, during which clients wait.
-//! * `file_copy`: an initial copy of files instead of rows, for large databases.
-//! * `new_agent`, `node_file`: the new cluster's agent on each node, and its configuration.
+//! * `new_cluster`: the new cluster's agent on each node, its configuration, inherited state and ports.
+//! * `replication`: the initial copy, logical replication in either direction, and proofs that it is complete.
+//! * `cutover`: switches clients, and copies or reports everything other than rows.
+//! * `finish`: the final backup, the cleanup, and the replacement of the old cluster.
+//! * `pg_upgrade`: the offline method, during which clients wait.
 //! * `primary`: finds either cluster's primary and opens sessions.
-//! * `schema`: copies roles, databases and schemas with the new version's binaries.
-//! * `replication`: logical replication in either direction.
-//! * `cutover`: switches clients, around the log entry that decides which cluster serves.
-//! * `cutover_database`: the per-database steps: catch-up, sequences and reverse replication.
-//! * `wal_marker`: proves that a subscriber has caught up, without a marker table.
-//! * `extension_rows`: user data in the tables of extensions.
-//! * `logical_slots`: moves logical replication consumers to the other cluster.
-//! * `cleanup`: removes the objects that the upgrade created.
-//! * `reconcile`: copies or reports everything other than rows before a cutover.
-//! * `sequences`, `not_valid_constraints`: sequence values and `NOT VALID` constraints.
-//! * `inheritance`: the replicated state that the new cluster inherits.
-//! * `forwarding`, `replacement`: the old ports after the cutover, and after the upgrade finishes.
-//! * `health`, `final_backup`: lag and errors; the backup taken before rollback becomes impossible.
-//! * `compare`: compares both clusters table by table, under load.
-//! * `disk_space`: checks that the disks can hold both clusters.
-//! * `checks`, `check_queries`, `capacity`, `rehearsal`: find blockers before the upgrade starts.
 //! * `service`: the gRPC services for `pgctl` and between the two clusters.
 //!
 //! Invariants:
@@ -32,21 +19,21 @@
 //!   one's. A cutover is therefore a single entry in one log.
 //! * The node loop, the lease and promotions never wait for this module.
 
+mod cutover;
+mod executor;
 mod finish;
 mod new_cluster;
-mod plan;
-mod executor;
 mod pg_upgrade;
-mod replication;
+mod plan;
 mod primary;
+mod replication;
 mod service;
-mod cutover;
 mod steps;
 
+pub use finish::replacement::{Replaced, retire_old_server};
 pub use new_cluster::forwarding::forward_ports;
 pub use new_cluster::new_agent::NewAgentRequest;
-pub use new_cluster::node_file::{PredecessorInfo, NodeFile};
-pub use finish::replacement::{Replaced, retire_old_server};
+pub use new_cluster::node_file::{NodeFile, PredecessorInfo};
 pub use service::UpgradeService;
 
 use crate::integrations::Poolers;
@@ -90,7 +77,11 @@ pub struct Upgrades {
 }
 
 impl Upgrades {
-    async fn propose(&self, request: Option<RequestId>, upgrade_command: UpgradeCommand) -> Result<(), ProposeError> {
+    async fn propose(
+        &self,
+        request: Option<RequestId>,
+        upgrade_command: UpgradeCommand,
+    ) -> Result<(), ProposeError> {
         let command = Command::Upgrade {
             request,
             act: Box::new(upgrade_command),

@@ -4,11 +4,11 @@
 //! The new cluster's agents run from the start, without a data directory. The one on this node receives the converted
 //! directory once it is complete.
 
-use super::executor::UpgradeExecutor;
 use super::cutover::reconcile::Difference;
-use super::primary::fetch_new_cluster;
+use super::executor::UpgradeExecutor;
 use super::find_bin_dir;
-use agent_core::cluster::{StepError, TransferMode, UPGRADE_GATE_LEVEL, UpgradeRequest, UpgradePhase};
+use super::primary::fetch_new_cluster;
+use agent_core::cluster::{StepError, TransferMode, UPGRADE_GATE_LEVEL, UpgradePhase, UpgradeRequest};
 use agent_core::pg::{ControlFile, ControlState};
 use agent_core::view::{PgObservation, Server};
 use agent_ports::wall_time::stamp;
@@ -69,7 +69,9 @@ impl UpgradeExecutor<'_> {
         // Both steps take seconds, and their errors require a change to the database or the host, so retrying is
         // pointless.
         begun.map_err(StepError::needs_operator)?;
-        self.check_compatibility(&successor).await.map_err(StepError::needs_operator)?;
+        self.check_compatibility(&successor)
+            .await
+            .map_err(StepError::needs_operator)?;
         Ok(self.advance_to(UpgradePhase::Ready).await?)
     }
 
@@ -107,7 +109,10 @@ impl UpgradeExecutor<'_> {
             // A checkpoint now shortens the shutdown, during which clients wait.
             let session = self.local_session().await?;
             if successor.transfer == TransferMode::Swap {
-                let standbys = session.rows(SYNC_STANDBYS_SQL).await.map_err(|error| error.message)?;
+                let standbys = session
+                    .rows(SYNC_STANDBYS_SQL)
+                    .await
+                    .map_err(|error| error.message)?;
                 if standbys.is_empty() {
                     return Err("no standby is in sync to preserve the data if pg_upgrade fails while swapping files; check \
                         `pgctl list`, or run `pgctl upgrade abort` and start again with --pg-upgrade=link".to_owned());
@@ -162,7 +167,8 @@ impl UpgradeExecutor<'_> {
                 let local_control = servers()
                     .find(|(node, _)| *node == me)
                     .and_then(|(_, pg)| pg.control);
-                if let Some(local_control) = local_control.filter(|local_control| local_control.state == ControlState::ShutDown)
+                if let Some(local_control) =
+                    local_control.filter(|local_control| local_control.state == ControlState::ShutDown)
                     && servers().any(|(node, pg)| node != me && has_checkpoint_of(pg, &local_control))
                 {
                     return;
@@ -178,7 +184,9 @@ impl UpgradeExecutor<'_> {
         let successor = self.successor().await?;
         let done = match successor.progress() {
             ConversionProgress::Converted => Ok(()),
-            ConversionProgress::Initialized if successor.transfer == TransferMode::Swap && !self.is_replicated().await => {
+            ConversionProgress::Initialized
+                if successor.transfer == TransferMode::Swap && !self.is_replicated().await =>
+            {
                 Err("no standby has received the last WAL, so a failed swap could lose commits".to_owned())
             }
             ConversionProgress::Initialized => {
@@ -235,7 +243,8 @@ impl UpgradeExecutor<'_> {
                 .await;
         }
         let port = self.upgrades.file.socket(self.upgrade).map(|(_, port)| port);
-        if let Some(port) = port.filter(|_| primary.name == self.state.name_of(self.upgrades.consensus.node_id()))
+        if let Some(port) =
+            port.filter(|_| primary.name == self.state.name_of(self.upgrades.consensus.node_id()))
         {
             let finished = self.server.finish_successor(&successor, port).await;
             finished.map_err(|error| {

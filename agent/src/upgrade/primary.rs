@@ -1,8 +1,8 @@
 //! Locates the primary of either cluster, and opens sessions with it.
 
 use super::Upgrades;
-use super::replication::continuity::Promotion;
 use super::new_cluster::node_file::with_port_offset;
+use super::replication::continuity::Promotion;
 use crate::config::HostPort;
 use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
 use agent_core::redact::Secret;
@@ -71,7 +71,11 @@ impl Primary {
     }
 
     /// Returns the primary of the new cluster, according to its most current agent that responds.
-    pub async fn of_new_cluster(upgrades: &Upgrades, state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
+    pub async fn of_new_cluster(
+        upgrades: &Upgrades,
+        state: &ClusterState,
+        upgrade: &Upgrade,
+    ) -> Result<Primary, String> {
         let cluster = fetch_new_cluster(upgrades, state, upgrade).await?;
         let holder = cluster.members.iter().find(|member| member.holder);
         let holder = holder
@@ -147,7 +151,9 @@ impl Primary {
         let (new_version, is_new) = self.version;
         let sql =
             format!("SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = {new_version}");
-        let found = session.text("read the server version", &sql, CONNECT_TIMEOUT).await;
+        let found = session
+            .text("read the server version", &sql, CONNECT_TIMEOUT)
+            .await;
         match found.map_err(|error| error.to_string())?.is_some() == is_new {
             true => Ok(session),
             false => Err(format!("address {} leads to the other cluster", self.address)),
@@ -190,7 +196,9 @@ impl Primary {
             while last_progress.elapsed() < STALL_TIMEOUT {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
                 if let Ok(observer) = self.open("postgres").await
-                    && let Ok(Some(_)) = observer.text("check a backend", &is_working_sql, SAMPLE_INTERVAL).await
+                    && let Ok(Some(_)) = observer
+                        .text("check a backend", &is_working_sql, SAMPLE_INTERVAL)
+                        .await
                 {
                     last_progress = Instant::now();
                 }
@@ -231,7 +239,12 @@ pub(super) async fn query_without_timeout(session: &Session, sql: &str) -> Resul
 
 /// Runs a query and returns the first column of its first row.
 pub(super) async fn query_value(session: &Session, sql: &str) -> Result<String, String> {
-    let first = query_without_timeout(session, sql).await?.into_iter().flatten().next().flatten();
+    let first = query_without_timeout(session, sql)
+        .await?
+        .into_iter()
+        .flatten()
+        .next()
+        .flatten();
     first.ok_or_else(|| "a query unexpectedly returned no value".to_owned())
 }
 
@@ -241,7 +254,11 @@ pub(super) async fn query_pairs(session: &Session, sql: &str) -> Result<BTreeMap
         Ok([Some(key), Some(value)]) => Ok((key, value)),
         _ => Err("a query unexpectedly returned no value".to_owned()),
     };
-    query_without_timeout(session, sql).await?.into_iter().map(pair).collect()
+    query_without_timeout(session, sql)
+        .await?
+        .into_iter()
+        .map(pair)
+        .collect()
 }
 
 /// Asks all agents of the new cluster for its status, and returns the most recent answer.

@@ -1,22 +1,26 @@
 //! The gRPC services for upgrades: one for `pgctl`, and one between the agents of the two clusters.
 
-use super::new_cluster::node_file::{with_port_offset, new_cluster_name};
+mod clients;
+
+use super::new_cluster::new_agent;
+use super::new_cluster::node_file::{new_cluster_name, with_port_offset};
+use super::plan::checks;
 use super::plan::preflight::{PassedPlan, reject_blocked};
-use super::primary::{Primary, connect};
 use super::plan::transfer_mode::parse_transfer;
-use super::{PROPOSAL_TIMEOUT, Upgrades, plan::checks, replication::compare, new_cluster::new_agent};
+use super::primary::{Primary, connect};
+use super::replication::compare;
+use super::{PROPOSAL_TIMEOUT, Upgrades};
 use agent_core::cluster::{
-    ClientAdmission, ClusterState, Command, FEATURE_LEVEL, Predecessor, ProcedureKind, Rejected, TransferMode,
-    UPGRADE_GATE_LEVEL, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeOptions, UpgradeRequest, UpgradeUpdate,
+    ClientAdmission, ClusterState, FEATURE_LEVEL, ProcedureKind, Rejected, TransferMode, UPGRADE_GATE_LEVEL,
+    UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeOptions, UpgradeRequest, UpgradeUpdate,
 };
 use agent_core::ids::RequestId;
 use agent_core::redact;
 use agent_ports::ProposeError;
 use agent_ports::grpc_error::{refuse, request_id};
-use agent_ports::wall_time::stamp;
 use proto::upgrade as wire;
 use proto::upgrade::clients_client::ClientsClient;
-use proto::upgrade::clients_server::{Clients, ClientsServer};
+use proto::upgrade::clients_server::ClientsServer;
 use proto::upgrade::upgrade_client::UpgradeClient;
 use proto::upgrade::upgrade_server::{Upgrade as Wire, UpgradeServer};
 use std::collections::BTreeSet;
@@ -42,7 +46,9 @@ pub struct UpgradeService {
 impl UpgradeService {
     /// Creates both gRPC services.
     #[must_use]
-    pub fn servers(upgrades: Arc<Upgrades>) -> (UpgradeServer<UpgradeService>, ClientsServer<UpgradeService>) {
+    pub fn servers(
+        upgrades: Arc<Upgrades>,
+    ) -> (UpgradeServer<UpgradeService>, ClientsServer<UpgradeService>) {
         let service = UpgradeService {
             upgrades,
             passed_plan: Arc::default(),
@@ -51,7 +57,10 @@ impl UpgradeService {
     }
 
     async fn propose(&self, request: RequestId, upgrade_command: UpgradeCommand) -> Result<(), Status> {
-        self.upgrades.propose(Some(request), upgrade_command).await.map_err(propose_error_status)
+        self.upgrades
+            .propose(Some(request), upgrade_command)
+            .await
+            .map_err(propose_error_status)
     }
 
     /// Fails unless every agent understands upgrade commands. Older agents could not apply them from the log.
@@ -122,7 +131,9 @@ impl UpgradeService {
                 "Use `pgctl list` to find a node with a running server.",
             )
         })?;
-        reply.checks.push(checks::check_unused_paths(&self.upgrades.file.paths(to)));
+        reply
+            .checks
+            .push(checks::check_unused_paths(&self.upgrades.file.paths(to)));
         if rehearse {
             let bin_dir = Some(bin_dir).filter(|dir| !dir.is_empty());
             let minimums = reply.parameters.clone().into_iter().collect();
@@ -158,7 +169,9 @@ impl UpgradeService {
                         "Connect to the agent of a data node.",
                     )
                 };
-                let channel = connect(&self.upgrades, &primary.peer).await.map_err(unreachable)?;
+                let channel = connect(&self.upgrades, &primary.peer)
+                    .await
+                    .map_err(unreachable)?;
                 UpgradeClient::new(channel).plan(request).await?.into_inner()
             }
             _ => self.check(request, true).await?,
@@ -169,7 +182,10 @@ impl UpgradeService {
     fn status(&self) -> wire::Status {
         let state = self.upgrades.consensus.state();
         wire::Status {
-            upgrade: state.upgrade.as_ref().map(|upgrade| self.to_proto(&state, upgrade)),
+            upgrade: state
+                .upgrade
+                .as_ref()
+                .map(|upgrade| self.to_proto(&state, upgrade)),
         }
     }
 
@@ -435,10 +451,14 @@ impl Wire for UpgradeService {
             .filter(|it| it.accepted != accept && !is_repeated)
         {
             require_gate_level(&state, "--accept")?;
-            let updated = self.upgrades.update(&upgrade.id, UpgradeUpdate::Accept(accept)).await;
+            let updated = self
+                .upgrades
+                .update(&upgrade.id, UpgradeUpdate::Accept(accept))
+                .await;
             updated.map_err(propose_error_status)?;
         }
-        self.propose(request.clone(), UpgradeCommand::Order { order }).await?;
+        self.propose(request.clone(), UpgradeCommand::Order { order })
+            .await?;
         self.wait_until_applied(|state| state.requests.iter().any(|(seen, _)| *seen == request))
             .await;
         Ok(Response::new(self.status()))
@@ -461,94 +481,13 @@ fn require_gate_level(state: &ClusterState, feature: &str) -> Result<(), Status>
     ))
 }
 
-#[tonic::async_trait]
-impl Clients for UpgradeService {
-    async fn inherit(
-        &self,
-        request: Request<wire::InheritRequest>,
-    ) -> Result<Response<wire::InheritReply>, Status> {
-        let from: Predecessor = serde_json::from_str(&request.into_inner().predecessor).map_err(|_| {
-            refuse(
-                Code::InvalidArgument,
-                "bad-request",
-                "invalid state of the old cluster",
-                "",
-            )
-        })?;
-        let state = self.upgrades.consensus.state();
-        require_gate_level(&state, "inheritance")?;
-        if state.predecessor.as_ref() != Some(&from) {
-            let (from, at) = (Box::new(from), stamp());
-            let proposed = self
-                .upgrades
-                .consensus
-                .propose(Command::Inherit { from, at }, PROPOSAL_TIMEOUT);
-            proposed.await.map_err(propose_error_status)?;
-        }
-        let state = self.upgrades.consensus.state();
-        let inherited = state.predecessor.clone().unwrap_or_default().inheritance;
-        let current = state.inheritance(state.clients.refused.is_none());
-        Ok(Response::new(wire::InheritReply {
-            inherited: serde_json::json!(inherited).to_string(),
-            current: serde_json::json!(current).to_string(),
-        }))
-    }
-
-    async fn admit(
-        &self,
-        request: Request<wire::AdmitRequest>,
-    ) -> Result<Response<wire::AdmitReply>, Status> {
-        let wire::AdmitRequest { turn, refused } = request.into_inner();
-        self.require_upgrade_level()?;
-        let state = self.upgrades.consensus.state();
-        let Some(server) = self
-            .upgrades
-            .server
-            .as_ref()
-            .filter(|_| (self.upgrades.writable)().is_some())
-        else {
-            return Err(refuse(
-                Code::Unavailable,
-                "not-the-primary",
-                format!(
-                    "node \"{}\" is not the primary",
-                    state.name_of(self.upgrades.consensus.node_id())
-                ),
-                "Connect to the primary's agent.",
-            ));
-        };
-        let refuses = !refused.is_empty();
-        let wanted = ClientAdmission {
-            turn,
-            refused: Some(refused).filter(|_| refuses),
-        };
-        let command = Command::AdmitClients {
-            request: None,
-            wanted,
-            at: stamp(),
-        };
-        let proposed = self.upgrades.consensus.propose(command, PROPOSAL_TIMEOUT).await;
-        proposed.map_err(propose_error_status)?;
-        let in_effect = async {
-            while server.admits_clients() != Some(!refuses) {
-                tokio::time::sleep(POLL).await;
-            }
-        };
-        match tokio::time::timeout(ADMISSION_TIMEOUT, in_effect).await {
-            Ok(()) => Ok(Response::new(wire::AdmitReply {})),
-            Err(_) => Err(refuse(
-                Code::Unavailable,
-                "not-in-force-yet",
-                "the server has not loaded the new pg_hba.conf entries yet",
-                "Retry the request.",
-            )),
-        }
-    }
-}
-
 /// Makes the new cluster accept or reject clients, and returns once that is in effect. `channel` is a connection to its
 /// primary's agent.
-pub(super) async fn set_new_cluster_admission(channel: &Channel, new: &Primary, wanted: ClientAdmission) -> Result<(), String> {
+pub(super) async fn set_new_cluster_admission(
+    channel: &Channel,
+    new: &Primary,
+    wanted: ClientAdmission,
+) -> Result<(), String> {
     if wanted.turn == 0 {
         // Turn 0 is the state in which the cluster was bootstrapped.
         return Ok(());
@@ -575,10 +514,15 @@ fn propose_error_status(error: ProposeError) -> Status {
         ProposeError::Rejected(Rejected::Conflict { id, message }) => {
             refuse(Code::FailedPrecondition, &id, message, STATUS_HINT)
         }
-        ProposeError::Rejected(rejected) => {
-            refuse(Code::FailedPrecondition, "refused", rejected.to_string(), STATUS_HINT)
+        ProposeError::Rejected(rejected) => refuse(
+            Code::FailedPrecondition,
+            "refused",
+            rejected.to_string(),
+            STATUS_HINT,
+        ),
+        ProposeError::Unknown { .. } => {
+            refuse(Code::Unknown, "outcome-unknown", error.to_string(), STATUS_HINT)
         }
-        ProposeError::Unknown { .. } => refuse(Code::Unknown, "outcome-unknown", error.to_string(), STATUS_HINT),
         ProposeError::NoLeader { .. } | ProposeError::Stopped { .. } => refuse(
             Code::Unavailable,
             "no-raft-leader",

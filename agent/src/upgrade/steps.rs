@@ -40,8 +40,8 @@ impl Executor for Upgrades {
         let (Some(upgrade), Some(_)) = (&state.upgrade, &self.server) else {
             return Next::Idle;
         };
-        let low_on_space =
-            upgrade.phase == UpgradePhase::Copying && disk_space::find_low_volume(state, &(self.reports)()).is_some();
+        let low_on_space = upgrade.phase == UpgradePhase::Copying
+            && disk_space::find_low_volume(state, &(self.reports)()).is_some();
         let Some(step) = next_upgrade_step(state, self.consensus.node_id(), (self.writable)(), low_on_space)
         else {
             return Next::Poll;

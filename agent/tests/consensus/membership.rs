@@ -121,7 +121,9 @@ async fn rejects_second_agent_with_same_name() {
     let mut duplicate = TestNode::new("n2");
     // With the regular member list, the duplicate finds another agent at the address for its name.
     let mut agent = duplicate.start(&cluster.members);
-    agent.wait_for_reason("another agent is running as node \"n2\"").await;
+    agent
+        .wait_for_reason("another agent is running as node \"n2\"")
+        .await;
     agent.kill().await;
     // Now it lists its own address, which no other node knows, as a seed.
     duplicate.wipe();

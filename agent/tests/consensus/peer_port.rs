@@ -174,7 +174,11 @@ async fn live_leader_blocks_votes_except_for_transfer() {
         leadership_transfer: true,
         ..request
     };
-    let reply = client.request_vote(transfer).await.expect("an answer").into_inner();
+    let reply = client
+        .request_vote(transfer)
+        .await
+        .expect("an answer")
+        .into_inner();
     assert!(reply.granted && reply.vote == Some(vote), "{reply:?}");
     propose_note(&handle, "elected again").await;
     agent.kill().await;

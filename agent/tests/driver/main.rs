@@ -1,8 +1,8 @@
 //! Tests the driver with real servers, a real lease and real calls between agents. Only Raft is replaced, by a log that
 //! all nodes share, so these tests cover the effects of decisions rather than consensus.
 
-mod nodes;
 mod fuzz;
+mod nodes;
 mod shared_log;
 
 use agent_core::cluster::{Command, SwitchoverPhase};

@@ -1,6 +1,6 @@
 //! Runs several nodes in one process, each with its own PostgreSQL server.
 
-use crate::shared_log::{SharedLogHandle, SharedLog};
+use crate::shared_log::{SharedLog, SharedLogHandle};
 use agent::driver::coordinator::Coordinator;
 use agent::driver::node::{Node, NodeStartup};
 use agent::driver::supervision::SupervisionService;

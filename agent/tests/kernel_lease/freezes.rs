@@ -1,11 +1,13 @@
 //! Tests that no reply leaves the server after the last deadline if the agent freezes or dies.
 
-use crate::network::{Client, echo, from_now, attach_test_filter, in_network_namespace, table_id, wait_until};
+use crate::network::{
+    Client, attach_test_filter, echo, from_now, in_network_namespace, table_id, wait_until,
+};
 use crate::renewer::Renewer;
-use crate::{assert_open, assert_closed, error_kind};
+use crate::{assert_closed, assert_open, error_kind};
 use agent::lease::clock;
 use agent_core::time::ClockReading;
-use agent_fencing::kernel_lease::{PacketFilter, PacketFilterState, KernelLeaseError};
+use agent_fencing::kernel_lease::{KernelLeaseError, PacketFilter, PacketFilterState};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -47,7 +49,9 @@ fn frozen_agent_blocks_replies_before_deadline() {
         assert_closed(server);
 
         renewer.thaw();
-        wait_until("the agent to see that its lease is over", || renewer.has_expired());
+        wait_until("the agent to see that its lease is over", || {
+            renewer.has_expired()
+        });
         assert_closed(server);
     });
 }
@@ -101,7 +105,12 @@ fn renewal_stalled_before_timer_is_rejected() {
         let mut filter = PacketFilter::attach(table_id(server), clock_stalling_after(0)).expect("a table");
         filter.close().expect("shut");
         assert_eq!(filter.open_until(from_now(300)), Err(KernelLeaseError::TooLate));
-        assert_eq!(filter.state(), PacketFilterState::Armed { has_active_timer: false });
+        assert_eq!(
+            filter.state(),
+            PacketFilterState::Armed {
+                has_active_timer: false
+            }
+        );
         assert_closed(server);
     });
 }
@@ -133,13 +142,24 @@ fn new_agent_adopts_open_filter_without_disruption() {
         old.terminate();
         assert_eq!(client.round_trip("no agent").expect("the timer runs"), "no agent");
         let mut new = attach_test_filter(server);
-        assert_eq!(new.state(), PacketFilterState::Armed { has_active_timer: true });
+        assert_eq!(
+            new.state(),
+            PacketFilterState::Armed {
+                has_active_timer: true
+            }
+        );
         if new.is_protected() {
-            assert!(matches!(attach_error, Some(KernelLeaseError::OwnedByOther { .. })), "{attach_error:?}");
+            assert!(
+                matches!(attach_error, Some(KernelLeaseError::OwnedByOther { .. })),
+                "{attach_error:?}"
+            );
         }
         for _ in 0..5 {
             new.open_until(from_now(60_000)).expect("renewed");
-            assert_eq!(client.round_trip("a new agent").expect("undisturbed"), "a new agent");
+            assert_eq!(
+                client.round_trip("a new agent").expect("undisturbed"),
+                "a new agent"
+            );
         }
         new.close().expect("shut");
         assert_eq!(error_kind(client.round_trip("over")), ErrorKind::ConnectionReset);

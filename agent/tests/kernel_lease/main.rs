@@ -8,8 +8,8 @@ mod saved_rules;
 mod setup;
 
 use agent::lease::clock;
-use agent_fencing::kernel_lease::{PacketFilter, PacketFilterState, KernelLeaseError};
-use network::{Client, TIMEOUT, echo, from_now, attach_test_filter, in_network_namespace, table_id};
+use agent_fencing::kernel_lease::{KernelLeaseError, PacketFilter, PacketFilterState};
+use network::{Client, TIMEOUT, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -118,7 +118,9 @@ fn renewals_keep_connections_until_last_expires() {
             }
             timers += 1;
             for _ in 0..3 {
-                client.round_trip("busy").expect("a renewed lease keeps connections");
+                client
+                    .round_trip("busy")
+                    .expect("a renewed lease keeps connections");
                 answers += 1;
             }
         }

@@ -41,7 +41,8 @@ pub fn from_now(milliseconds: u64) -> ClockReading {
 
 /// Attaches the packet filter for a server at `address`.
 pub fn attach_test_filter(address: SocketAddr) -> PacketFilter {
-    PacketFilter::attach(table_id(address), Box::new(clock::read)).expect("nf_tables in a namespace of its own")
+    PacketFilter::attach(table_id(address), Box::new(clock::read))
+        .expect("nf_tables in a namespace of its own")
 }
 
 pub fn table_id(address: SocketAddr) -> TableId {

@@ -1,6 +1,6 @@
 //! Runs an agent's lease renewals in a separate process, which tests can freeze and kill.
 
-use crate::network::{from_now, attach_test_filter};
+use crate::network::{attach_test_filter, from_now};
 use agent::lease::clock;
 use agent_core::time::ClockReading;
 use nix::sys::signal::{Signal, kill};

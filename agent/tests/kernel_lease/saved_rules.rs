@@ -1,9 +1,13 @@
 //! An administrator saves the firewall with `nft list ruleset`, and loads the file at boot or while the agent runs.
 
-use crate::network::{Client, echo, from_now, attach_test_filter, in_network_namespace, table_id, wait_until};
-use crate::{assert_open, assert_closed};
+use crate::network::{
+    Client, attach_test_filter, echo, from_now, in_network_namespace, table_id, wait_until,
+};
+use crate::{assert_closed, assert_open};
 use agent::lease::clock;
-use agent_fencing::kernel_lease::{PacketFilter, PacketFilterState, TableId, Redirect, Redirects, remove_saved_copies};
+use agent_fencing::kernel_lease::{
+    PacketFilter, PacketFilterState, Redirect, Redirects, TableId, remove_saved_copies,
+};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -158,7 +162,9 @@ fn copies_loaded_later_are_removed_and_originals_stay() {
             load(&format!("{flush}{saved}"));
             // The originals of another agent, one of which has exited, and a table of a released agent.
             redirect("/other", address("127.0.0.1:6432"), new_server.port());
-            attach_test_filter(address("127.0.0.1:7432")).close().expect("closed");
+            attach_test_filter(address("127.0.0.1:7432"))
+                .close()
+                .expect("closed");
             load("table inet pgctl_8432_00000000 { chain requests { counter comment \"released\"; }; }\n");
             let copy = "table inet pgctl_last { chain saved_copy_check { accept comment \"copy\"; }; }\n";
             load(copy);
@@ -194,7 +200,10 @@ fn the_documented_command_saves_rules_that_reload_while_the_agent_runs() {
         }
         load(&saved);
         assert!(has_table("mine"));
-        assert_eq!(client.round_trip("reloaded").expect("still connected"), "reloaded");
+        assert_eq!(
+            client.round_trip("reloaded").expect("still connected"),
+            "reloaded"
+        );
     });
 }
 
@@ -216,7 +225,12 @@ fn an_agent_replaces_the_rules_of_the_table_that_it_takes_over() {
         ));
 
         let mut second = attach_test_filter(server);
-        assert_eq!(second.state(), PacketFilterState::Armed { has_active_timer: true });
+        assert_eq!(
+            second.state(),
+            PacketFilterState::Armed {
+                has_active_timer: true
+            }
+        );
         assert_eq!(rules(), expected);
         assert_eq!(client.round_trip("kept").expect("still connected"), "kept");
         second.close().expect("closed");

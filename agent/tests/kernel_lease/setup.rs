@@ -1,12 +1,14 @@
 //! Tests kernel lease setup, from the configured policy to the filter's worker thread.
 
-use crate::network::{Client, echo, from_now, attach_test_filter, in_network_namespace, table_id};
-use crate::{assert_open, assert_closed, error_kind};
+use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
+use crate::{assert_closed, assert_open, error_kind};
 use agent::config::FencePolicy;
 use agent::lease::clock;
 use agent_core::ids::Epoch;
 use agent_core::view::FenceLayerState;
-use agent_fencing::kernel_lease::{KernelLease, KernelLeaseError, KernelLeaseSetup, FilterStatus, FilterState, probe};
+use agent_fencing::kernel_lease::{
+    FilterState, FilterStatus, KernelLease, KernelLeaseError, KernelLeaseSetup, probe,
+};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -40,7 +42,10 @@ fn worker_applies_requested_states() {
         );
         let mut client = Client::connect(server).expect("open");
 
-        assert_eq!(request_state(&lease, 1, FilterState::Closed).state, FilterState::Closed);
+        assert_eq!(
+            request_state(&lease, 1, FilterState::Closed).state,
+            FilterState::Closed
+        );
         assert_eq!(error_kind(client.round_trip("over")), ErrorKind::ConnectionReset);
         assert_closed(server);
 
@@ -56,8 +61,14 @@ fn worker_applies_requested_states() {
         assert_open(server);
 
         // After a new grant, a repeated receipt of the previous epoch must not disarm the new primary's filter.
-        assert_eq!(request_state(&lease, 2, FilterState::Closed).state, FilterState::Closed);
-        assert_eq!(request_state(&lease, 1, FilterState::Unarmed).state, FilterState::Closed);
+        assert_eq!(
+            request_state(&lease, 2, FilterState::Closed).state,
+            FilterState::Closed
+        );
+        assert_eq!(
+            request_state(&lease, 1, FilterState::Unarmed).state,
+            FilterState::Closed
+        );
         assert_closed(server);
     });
 }
@@ -97,7 +108,10 @@ fn process_without_the_capability() {
     let start = |policy| KernelLeaseSetup::start(policy, table_id(server), clock::read);
     let automatic = start(FencePolicy::Automatic).expect("it does without");
     assert!(
-        matches!(automatic, KernelLeaseSetup::Missing(KernelLeaseError::NotPermitted)),
+        matches!(
+            automatic,
+            KernelLeaseSetup::Missing(KernelLeaseError::NotPermitted)
+        ),
         "{:?}",
         automatic.report()
     );
@@ -113,11 +127,7 @@ fn missing_capability_fails_only_if_required() {
         let output = Command::new("setpriv")
             .args(["--bounding-set", "-net_admin", "--"])
             .arg(std::env::current_exe().expect("this test's program"))
-            .args([
-                "--exact",
-                "setting_up::process_without_the_capability",
-                "--ignored",
-            ])
+            .args(["--exact", "setup::process_without_the_capability", "--ignored"])
             .output()
             .expect("setpriv of util-linux");
         let text = String::from_utf8_lossy(&output.stdout);

@@ -73,7 +73,11 @@ fn low_priority_commands_are_oom_killed_first() {
         let node = Node::open(fixture.config("n1"));
         let mut command = node.pg.low_priority_command("/bin/cat");
         let output = command.arg("/proc/self/oom_score_adj").output().unwrap();
-        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "1000", "{output:?}");
+        assert_eq!(
+            String::from_utf8_lossy(&output.stdout).trim(),
+            "1000",
+            "{output:?}"
+        );
     });
 }
 

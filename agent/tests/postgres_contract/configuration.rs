@@ -158,7 +158,8 @@ fn standby_raises_limits_to_match_primary() {
         assert_eq!(standby.value("SHOW max_prepared_transactions").await, "5");
         let overridden = standby.pg.overridden();
         assert!(
-            overridden.iter()
+            overridden
+                .iter()
                 .any(|entry| entry.name == "max_connections" && entry.user_value == "40"),
             "{overridden:?}"
         );
@@ -211,7 +212,11 @@ fn a_new_password_takes_effect() {
             .await
             .unwrap();
         primary
-            .until_primary(|view| view.standbys.iter().any(|entry| entry.application_name == "renamed"))
+            .until_primary(|view| {
+                view.standbys
+                    .iter()
+                    .any(|entry| entry.application_name == "renamed")
+            })
             .await;
         let log = std::fs::read_dir(primary.config.data_dir.with_file_name("data.log"))
             .unwrap()
@@ -335,7 +340,9 @@ fn replaced_binaries_are_pending_restart() {
         install_version(&format!("{major}.99"));
         let expected = [format!("PostgreSQL {major}.99")];
         agent
-            .until("waiting for a restart", |observation| observation.pending_restart == expected)
+            .until("waiting for a restart", |observation| {
+                observation.pending_restart == expected
+            })
             .await;
         agent.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
     });

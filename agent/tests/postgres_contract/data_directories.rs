@@ -1,6 +1,6 @@
 //! Tests the handling of valid, empty and unusable data directories.
 
-use crate::fixture::{Node, TIMEOUT, conf, on_each_version, make_world_readable};
+use crate::fixture::{Node, TIMEOUT, conf, make_world_readable, on_each_version};
 use agent_core::pg::{ControlState, Lsn, TimelineId};
 use agent_core::view::Server;
 use agent_postgres::{PgError, StopMode};
@@ -76,7 +76,11 @@ fn rejects_unusable_directories_with_hints() {
         std::fs::create_dir(data).unwrap();
         assert_eq!(node.pg.observe().await.server, Server::NoData);
         std::fs::write(data.join("letters.txt"), "dear").unwrap();
-        assert!(unusable_reason().await.contains("not a PostgreSQL data directory"));
+        assert!(
+            unusable_reason()
+                .await
+                .contains("not a PostgreSQL data directory")
+        );
         let error = node.pg.initdb().await.unwrap_err();
         assert!(matches!(error, PgError::Unusable { .. }), "{error}");
         assert!(node.pg.base_backup(&node.upstream("x"), |_, _| {}).await.is_err());

@@ -221,7 +221,8 @@ impl Node {
     }
 
     pub async fn until_down(&self) {
-        self.until("down", |observation| observation.server == Server::Down).await;
+        self.until("down", |observation| observation.server == Server::Down)
+            .await;
     }
 
     /// Waits until this standby has replayed up to `position`.

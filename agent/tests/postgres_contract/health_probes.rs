@@ -2,7 +2,7 @@
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::view::Server;
-use agent_postgres::{ProbeOutcome, CommitProbe, SessionProbe, ServerConf};
+use agent_postgres::{CommitProbe, ProbeOutcome, ServerConf, SessionProbe};
 use std::time::Duration;
 
 /// A probe timeout that only a completely unresponsive server exceeds.
@@ -39,7 +39,10 @@ fn a_stopped_postmaster_serves_old_sessions_and_no_new_ones() {
         assert_eq!(node.pg.probe_new_session(LONG).await, ProbeOutcome::Answered);
         assert_eq!(commit.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
         signal(postmaster(&node), nix::sys::signal::Signal::SIGSTOP);
-        assert!(matches!(node.pg.probe_new_session(SHORT).await, ProbeOutcome::NoResponse(_)));
+        assert!(matches!(
+            node.pg.probe_new_session(SHORT).await,
+            ProbeOutcome::NoResponse(_)
+        ));
         assert_eq!(session_probe.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
         assert_eq!(commit.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
         signal(postmaster(&node), nix::sys::signal::Signal::SIGCONT);
@@ -83,7 +86,10 @@ fn standby_passes_probes_without_committing() {
             CommitProbe::default().probe(&standby.pg, LONG).await,
             ProbeOutcome::NotApplicable
         );
-        assert_eq!(SessionProbe::default().probe(&standby.pg, LONG).await, ProbeOutcome::Answered);
+        assert_eq!(
+            SessionProbe::default().probe(&standby.pg, LONG).await,
+            ProbeOutcome::Answered
+        );
         assert_eq!(standby.pg.probe_new_session(LONG).await, ProbeOutcome::Answered);
     });
 }
@@ -98,7 +104,8 @@ fn only_unexpected_exits_count_as_crashes() {
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         signal(postmaster(&node), nix::sys::signal::Signal::SIGKILL);
-        node.until("down", |observed| observed.server == Server::Down).await;
+        node.until("down", |observed| observed.server == Server::Down)
+            .await;
         assert_eq!(node.pg.crashes(), 1);
     });
 }

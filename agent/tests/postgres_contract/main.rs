@@ -5,13 +5,12 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod archiving;
-mod external_changes;
-mod fixture;
 mod configuration;
 mod data_directories;
-mod streaming_diagnosis;
-mod processes;
+mod external_changes;
+mod fixture;
 mod health_probes;
+mod processes;
 mod receipts;
 mod rejoin;
 mod replication;
@@ -19,5 +18,6 @@ mod restarts;
 mod resumed_copy;
 mod rollouts;
 mod stock_behavior;
+mod streaming_diagnosis;
 mod tablespaces;
 mod wal_backlog;

@@ -111,7 +111,10 @@ fn postmaster_death_is_reported_immediately() {
             "the dead postmaster was not reaped"
         );
         let observation = node.pg.observe().await;
-        assert_eq!((observation.server, observation.postmaster_pid), (Server::Down, None));
+        assert_eq!(
+            (observation.server, observation.postmaster_pid),
+            (Server::Down, None)
+        );
         assert!(observation.trouble.is_some_and(|why| why.contains("SIGKILL")));
     });
 }
@@ -304,7 +307,10 @@ fn observe_returns_while_server_hangs() {
             let observation = tokio::time::timeout(Duration::from_secs(20), node.pg.observe())
                 .await
                 .expect("the observation returns");
-            assert!(matches!(observation.server, Server::Unresponsive { .. }), "{observation:?}");
+            assert!(
+                matches!(observation.server, Server::Unresponsive { .. }),
+                "{observation:?}"
+            );
             assert!(observation.control.is_some());
         }
         let killer = node.pg.killer();
@@ -333,7 +339,8 @@ fn failed_start_reports_the_reason() {
             let why = observation.trouble.as_deref().unwrap_or_default();
             observation.server == Server::Down && why.contains("no_such_library")
         };
-        node.until("the server is down, and it is told why", condition).await;
+        node.until("the server is down, and it is told why", condition)
+            .await;
     });
 }
 
@@ -375,7 +382,10 @@ fn wait_for_exit(pid: i32) {
         if stat.is_empty() || stat.contains(") Z ") {
             return;
         }
-        assert!(started.elapsed() < TIMEOUT, "process {pid} is still there: {stat}");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "process {pid} is still there: {stat}"
+        );
         std::thread::yield_now();
     }
 }

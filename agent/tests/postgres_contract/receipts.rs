@@ -131,7 +131,8 @@ fn a_server_in_a_directory_with_a_reused_inode_is_not_killed() {
         // Which inode a file system reuses cannot be controlled. So record a dead server of another node whose deleted
         // directory had this inode.
         let file = std::fs::read(node.config.state_dir.join("server-identity.json")).unwrap();
-        let agent_ports::checksummed::Checksummed::Valid(text) = agent_ports::checksummed::decode(&file) else {
+        let agent_ports::checksummed::Checksummed::Valid(text) = agent_ports::checksummed::decode(&file)
+        else {
             panic!("the identity file is damaged");
         };
         let mut record: serde_json::Value = serde_json::from_str(text).unwrap();

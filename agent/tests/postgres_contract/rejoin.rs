@@ -148,7 +148,10 @@ fn rewind_rejects_invalid_sources() {
         let mut wrong = crate::fixture::credentials();
         wrong.rewind_password = "wrong".into();
         let wrong_password = Instance::open(old.config.clone(), wrong).unwrap();
-        let error = wrong_password.rewind(&other_cluster.upstream("n1")).await.unwrap_err();
+        let error = wrong_password
+            .rewind(&other_cluster.upstream("n1"))
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("password"), "{error}");
         // The data directory is unchanged.
         assert_eq!(old.pg.observe().await.server, Server::Down);

@@ -72,8 +72,20 @@ fn disconnected_standby_acknowledges_nothing() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.standby_of(&primary, "n2_e1").await;
-        assert!(primary.pg.reconfigure(&with_sync_names("ANY 1 (n2_e1)")).await.unwrap());
-        assert!(!primary.pg.reconfigure(&with_sync_names("ANY 1 (n2_e1)")).await.unwrap());
+        assert!(
+            primary
+                .pg
+                .reconfigure(&with_sync_names("ANY 1 (n2_e1)"))
+                .await
+                .unwrap()
+        );
+        assert!(
+            !primary
+                .pg
+                .reconfigure(&with_sync_names("ANY 1 (n2_e1)"))
+                .await
+                .unwrap()
+        );
         primary.pg.write_epoch_row(Epoch(1), TIMEOUT).await.unwrap();
         let flushed = primary.pg.current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.position.lsn >= flushed).await;
@@ -290,7 +302,11 @@ fn sync_change_does_not_wait_for_hung_standby() {
         let primary = fixture.primary("n1", 2).await;
         let first = fixture.standby_of(&primary, "a").await;
         let second = fixture.standby_of(&primary, "b").await;
-        primary.pg.reconfigure(&with_sync_names("ANY 2 (a, b)")).await.unwrap();
+        primary
+            .pg
+            .reconfigure(&with_sync_names("ANY 2 (a, b)"))
+            .await
+            .unwrap();
         primary
             .until_primary(|view| {
                 view.standbys
@@ -307,7 +323,11 @@ fn sync_change_does_not_wait_for_hung_standby() {
             .unwrap();
         let receiver = nix::unistd::Pid::from_raw(receiver);
         nix::sys::signal::kill(receiver, nix::sys::signal::Signal::SIGSTOP).unwrap();
-        primary.pg.reconfigure(&with_sync_names("ANY 1 (a)")).await.unwrap();
+        primary
+            .pg
+            .reconfigure(&with_sync_names("ANY 1 (a)"))
+            .await
+            .unwrap();
         primary.pg.write_epoch_row(Epoch(1), TIMEOUT).await.unwrap();
         nix::sys::signal::kill(receiver, nix::sys::signal::Signal::SIGCONT).unwrap();
         let in_set = |name: &str, state: &str, view: &agent_core::view::PrimaryView| {

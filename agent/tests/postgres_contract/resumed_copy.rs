@@ -38,7 +38,9 @@ fn node_with_tablespace_map(fixture: &Fixture, name: &str, locations: &[&Path]) 
     let mut config = fixture.config(name);
     let target = config.data_dir.with_file_name("fast");
     for location in locations {
-        config.tablespace_map.insert(location.to_path_buf(), target.clone());
+        config
+            .tablespace_map
+            .insert(location.to_path_buf(), target.clone());
     }
     Node::open(config)
 }

@@ -2,16 +2,22 @@
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
-use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis, UpstreamSlotState};
 use agent_core::pg::TimelineId;
+use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState};
 use agent_core::view::Server;
 use agent_postgres::{CommitProbe, ServerConf, StopMode};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-async fn wait_for_diagnosis(node: &Node, what: &str, condition: impl Fn(&StreamingDiagnosis) -> bool) -> StreamingDiagnosis {
+async fn wait_for_diagnosis(
+    node: &Node,
+    what: &str,
+    condition: impl Fn(&StreamingDiagnosis) -> bool,
+) -> StreamingDiagnosis {
     let observation = node
-        .until(what, |observation| observation.not_streaming.as_ref().is_some_and(&condition))
+        .until(what, |observation| {
+            observation.not_streaming.as_ref().is_some_and(&condition)
+        })
         .await;
     observation.not_streaming.expect("it was just there")
 }
@@ -59,7 +65,9 @@ fn reports_rejected_login_by_sqlstate() {
             wait_for_diagnosis(&standby, code, refused_with(code)).await;
             primary.pg.ensure_roles().await.unwrap();
             standby
-                .until("it streams again", |observation| observation.not_streaming.is_none())
+                .until("it streams again", |observation| {
+                    observation.not_streaming.is_none()
+                })
                 .await;
         }
     });
@@ -84,15 +92,19 @@ fn reports_missing_slot_and_wrong_upstream() {
         let slots = [("pgctl_n2".to_owned(), None)].into();
         primary.pg.ensure_slots(&slots).await.unwrap();
         standby
-            .until("it streams again", |observation| observation.not_streaming.is_none())
+            .until("it streams again", |observation| {
+                observation.not_streaming.is_none()
+            })
             .await;
 
         standby.pg.reconfigure(&with_slot(&other_cluster)).await.unwrap();
-        let foreign = |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Foreign { .. }));
+        let foreign =
+            |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Foreign { .. }));
         wait_for_diagnosis(&standby, "a stranger", foreign).await;
 
         other_cluster.pg.killer().kill(TIMEOUT).unwrap();
-        let is_unreachable = |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Unreachable { .. }));
+        let is_unreachable =
+            |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Unreachable { .. }));
         wait_for_diagnosis(&standby, "nobody", is_unreachable).await;
     });
 }
@@ -229,7 +241,8 @@ fn searches_archive_for_removed_wal() {
             config.wal_commands = commands;
             let standby = Node::open(config.clone());
             standby.pg.start(&upstream).await.unwrap();
-            let removed = |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::WalRemoved { .. }));
+            let removed =
+                |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::WalRemoved { .. }));
             let found = wait_for_diagnosis(&standby, "removed WAL", removed).await;
             let Some(UpstreamAnswer::WalRemoved { elsewhere, .. }) = found.answer else {
                 unreachable!("just matched")

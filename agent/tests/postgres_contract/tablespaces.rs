@@ -73,7 +73,11 @@ fn nodes_keep_tablespaces_in_separate_locations() {
         assert_eq!(second.value(ROWS).await, "1000 500500");
         let at = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'";
         assert_eq!(second.value(at).await, mapped_location.display().to_string());
-        assert_eq!(sorted(&mapped_location), sorted(&fast), "nothing of the copying is left");
+        assert_eq!(
+            sorted(&mapped_location),
+            sorted(&fast),
+            "nothing of the copying is left"
+        );
 
         // The servers diverge, and the first is rewound.
         second.pg.disconnect_upstream(&conf(None)).await.unwrap();
@@ -97,7 +101,9 @@ fn nodes_keep_tablespaces_in_separate_locations() {
         first.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
         first.pg.wait_exit(TIMEOUT).await.unwrap();
         let mut config = first.config.clone();
-        config.tablespace_map.insert(mapped_location.clone(), fast.clone());
+        config
+            .tablespace_map
+            .insert(mapped_location.clone(), fast.clone());
         let first = Node::open(config);
         let aside = first.pg.set_data_aside("a test").unwrap();
         let suffix = aside.extension().unwrap().to_str().unwrap().to_owned();

@@ -76,7 +76,9 @@ fn main() -> ExitCode {
             )
         }
         _ => {
-            log_error("usage: pgctl-wal SOCKET push %p | get %f %p | get-or-stream %f %p | get-or-wait %f %p");
+            log_error(
+                "usage: pgctl-wal SOCKET push %p | get %f %p | get-or-stream %f %p | get-or-wait %f %p",
+            );
             // A mistyped `get` must stop the server too, instead of ending its recovery.
             return ExitCode::from(if words.get(1) == Some(&"get") { STOP } else { USAGE });
         }
@@ -143,7 +145,11 @@ fn fetch(socket: &Path, request: &str, path: &Path, timeout: Duration) -> Result
 }
 
 /// Sends a request. Returns the first line of the reply, and a reader for the rest.
-fn send_request(socket: &Path, request: &str, timeout: Duration) -> Result<(String, BufReader<UnixStream>), String> {
+fn send_request(
+    socket: &Path,
+    request: &str,
+    timeout: Duration,
+) -> Result<(String, BufReader<UnixStream>), String> {
     if request.contains('\n') {
         return Err("file name contains a line break".to_owned());
     }
@@ -157,7 +163,9 @@ fn send_request(socket: &Path, request: &str, timeout: Duration) -> Result<(Stri
     let mut stream = UnixStream::connect(socket).map_err(io_error)?;
     stream.set_read_timeout(Some(timeout)).map_err(io_error)?;
     stream.set_write_timeout(Some(timeout)).map_err(io_error)?;
-    stream.write_all(format!("{request}\n").as_bytes()).map_err(io_error)?;
+    stream
+        .write_all(format!("{request}\n").as_bytes())
+        .map_err(io_error)?;
     let mut rest = BufReader::with_capacity(64 << 10, stream);
     let mut reply = String::new();
     rest.read_line(&mut reply).map_err(io_error)?;

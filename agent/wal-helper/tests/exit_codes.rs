@@ -80,7 +80,10 @@ fn get_reports_absent_only_if_agent_does() {
                 Some(code),
                 "{verb} {reply:?}"
             );
-            assert_eq!(agent_thread.join().expect("asked"), format!("{request_verb} 00000002.history\n"));
+            assert_eq!(
+                agent_thread.join().expect("asked"),
+                format!("{request_verb} 00000002.history\n")
+            );
             assert_eq!(std::fs::read(&into).ok().as_deref(), content, "{reply:?}");
             let file_count = std::fs::read_dir(dir.path()).expect("a folder").count();
             assert_eq!(
@@ -99,7 +102,10 @@ fn without_agent_push_fails_and_recovery_stops() {
     let path = dir.path().join("x").display().to_string();
     assert_eq!(run_helper(&[&missing_socket, "push", "pg_wal/x"]), Some(1));
     assert_eq!(run_helper(&[&missing_socket, "get", "x", &path]), Some(200));
-    assert_eq!(run_helper(&[&missing_socket, "get-or-stream", "x", &path]), Some(1));
+    assert_eq!(
+        run_helper(&[&missing_socket, "get-or-stream", "x", &path]),
+        Some(1)
+    );
     assert_eq!(
         run_helper(&[&missing_socket, "get"]),
         Some(200),

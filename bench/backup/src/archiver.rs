@@ -3,7 +3,7 @@
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
-use agent_postgres::{BaseBackupStream, BaseBackupOptions};
+use agent_postgres::{BaseBackupOptions, BaseBackupStream};
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
 use repository::{BackupIdentity, BackupWriter, IncarnationKey, Repository, RepositoryConfig, inventory};
@@ -122,7 +122,10 @@ async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> 
     }
     let entry = writer.finish(1).await?;
     source.switch_wal().await.map_err(to_error)?;
-    while !entry.missing_wal(&inventory(&repository, &incarnation).await?).is_empty() {
+    while !entry
+        .missing_wal(&inventory(&repository, &incarnation).await?)
+        .is_empty()
+    {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())

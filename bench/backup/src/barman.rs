@@ -1,9 +1,9 @@
 //! Runs Barman, backing up over the replication protocol. Barman has no archiver that compresses on the database host,
 //! so its WAL archiving is not measured.
 
-use crate::tools::{BackupTool, HelperProcess};
 use crate::measure::Samples;
 use crate::server::{Workspace, remove};
+use crate::tools::{BackupTool, HelperProcess};
 use anyhow::Result;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Measures transaction latency and archiving delay while WAL is generated at a steady rate.
 
-use crate::tools::{BackupTool, PEAK_MEMORY_UNDER_LOAD};
 use crate::measure::Samples;
-use crate::server::{Workspace, NOTHING};
+use crate::server::{NOTHING, Workspace};
+use crate::tools::{BackupTool, PEAK_MEMORY_UNDER_LOAD};
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::fs;
@@ -52,7 +52,12 @@ impl Load {
         self.run_and_record(workspace, &data, NOTHING, samples)
     }
 
-    pub fn run_with_tool(&self, workspace: &Workspace, tool: &dyn BackupTool, samples: &mut Samples) -> Result<()> {
+    pub fn run_with_tool(
+        &self,
+        workspace: &Workspace,
+        tool: &dyn BackupTool,
+        samples: &mut Samples,
+    ) -> Result<()> {
         workspace.prepare_without_backlog(tool)?;
         let data = workspace.path("data");
         let helper = tool.start_helper(workspace, &data)?;
@@ -61,7 +66,13 @@ impl Load {
         result
     }
 
-    fn run_and_record(&self, workspace: &Workspace, data: &Path, name: &'static str, samples: &mut Samples) -> Result<()> {
+    fn run_and_record(
+        &self,
+        workspace: &Workspace,
+        data: &Path,
+        name: &'static str,
+        samples: &mut Samples,
+    ) -> Result<()> {
         workspace.start(data)?;
         let latencies = self.measure_latencies(workspace, data);
         workspace.stop(data)?;

@@ -8,21 +8,21 @@
 
 mod archiver;
 mod barman;
-mod tools;
 mod load;
 mod measure;
 mod report;
 mod server;
+mod tools;
 
 use anyhow::{Context, Result, bail};
 use barman::Barman;
 use clap::{Parser, Subcommand};
-use tools::{BackupTool, PgBackRest, Pgctl};
 use load::Load;
 use measure::Samples;
 use server::Workspace;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use tools::{BackupTool, PgBackRest, Pgctl};
 
 /// Compares archiving, backup and restore with pgBackRest.
 #[derive(Parser)]
@@ -102,9 +102,15 @@ fn compare(args: &Args) -> Result<()> {
         .then(|| Load::calibrate(&workspace, args.load_seconds))
         .transpose()?;
     for round in 1..=args.rounds {
-        eprintln!("== round {round} of {}, load {}", args.rounds, measure::load_average());
+        eprintln!(
+            "== round {round} of {}, load {}",
+            args.rounds,
+            measure::load_average()
+        );
         workspace.drain_baseline(&mut samples).context("an empty drain")?;
-        workspace.drain_floor(&mut samples).context("the archiver's floor")?;
+        workspace
+            .drain_floor(&mut samples)
+            .context("the archiver's floor")?;
         if let Some(load) = &load {
             load.run_baseline(&workspace, &mut samples).context("load")?;
         }
@@ -143,7 +149,9 @@ fn compare(args: &Args) -> Result<()> {
                 .back_up_and_restore(&barman, &mut samples)
                 .context("Barman: backup and restore")?;
         }
-        workspace.measure_pg_basebackup(&mut samples).context("pg_basebackup")?;
+        workspace
+            .measure_pg_basebackup(&mut samples)
+            .context("pg_basebackup")?;
         // Write after each round, so that a later failure does not lose the results.
         report::write(&args.out, &conditions, &workspace, &samples)?;
     }

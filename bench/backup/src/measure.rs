@@ -21,10 +21,7 @@ pub struct Samples {
 
 impl Samples {
     pub fn add(&mut self, metric: &'static str, tool: &'static str, value: f64) {
-        self.values
-            .entry((metric, tool))
-            .or_default()
-            .push(value);
+        self.values.entry((metric, tool)).or_default().push(value);
     }
 
     pub fn median(&self, metric: &'static str, tool: &'static str) -> Option<f64> {
@@ -94,7 +91,10 @@ pub fn drain_rate(data: &Path, all: u64, started: Instant) -> Result<f64> {
         if remaining < all && first.is_none() {
             first = Some((Instant::now(), remaining));
         }
-        anyhow::ensure!(started.elapsed() < DRAIN_TIMEOUT, "{remaining} of {all} files still wait");
+        anyhow::ensure!(
+            started.elapsed() < DRAIN_TIMEOUT,
+            "{remaining} of {all} files still wait"
+        );
         std::thread::sleep(POLL_INTERVAL);
     }
 }

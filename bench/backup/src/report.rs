@@ -1,8 +1,8 @@
 //! Writes the results as JSON and prints them as a table.
 
-use crate::tools::{PGBACKREST, PGBACKREST_ENCRYPTED, PGCTL, PGCTL_ENCRYPTED};
 use crate::measure::{Samples, load_average};
-use crate::server::{FLOOR, Workspace, NOTHING};
+use crate::server::{FLOOR, NOTHING, Workspace};
+use crate::tools::{PGBACKREST, PGBACKREST_ENCRYPTED, PGCTL, PGCTL_ENCRYPTED};
 use anyhow::{Context, Result};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -52,7 +52,8 @@ fn version(program: &Path, argument: &str) -> String {
 /// Returns pgctl's results divided by those of the other tools. Above 1 is better for throughput, and below 1 is better
 /// for CPU time.
 fn ratios(samples: &Samples) -> Value {
-    let ratio = |measure, ours, theirs| Some(samples.median(measure, ours)? / samples.median(measure, theirs)?);
+    let ratio =
+        |measure, ours, theirs| Some(samples.median(measure, ours)? / samples.median(measure, theirs)?);
     let net_cpu_time = |name| {
         let measure = "user time a segment, ms";
         Some(samples.median(measure, name)? - samples.median(measure, NOTHING)?)

@@ -1,8 +1,8 @@
 //! The benchmark server. It is created once, and every tool starts from an identical copy.
 
 use crate::archiver::socket;
+use crate::measure::{self, Samples, drain_rate, ready_count, user_seconds};
 use crate::tools::{BackupTool, PEAK_MEMORY_BACKUP, PEAK_MEMORY_DRAIN};
-use crate::measure::{self, Samples, drain_rate, user_seconds, ready_count};
 use anyhow::{Context, Result, bail, ensure};
 use lab::OsUser;
 use std::fs;
@@ -74,11 +74,13 @@ impl Workspace {
         workspace.start(&base)?;
         let populated = (|| {
             // Generate a realistic mix of WAL: a bulk load, small transactions and index builds.
-            workspace.run(
-                workspace
-                    .client("pgbench")
-                    .args(["-q", "-i", "-s", &scale.to_string(), "postgres"]),
-            )?;
+            workspace.run(workspace.client("pgbench").args([
+                "-q",
+                "-i",
+                "-s",
+                &scale.to_string(),
+                "postgres",
+            ]))?;
             while ready_count(&base) < segments {
                 workspace.run(
                     workspace
@@ -302,12 +304,7 @@ impl Workspace {
         self.stop(&data)?;
         tool.stop_helper(self, helper, PEAK_MEMORY_BACKUP, samples)?;
         backed_up?;
-        self.record_throughput(
-            samples,
-            "backup, MB a second",
-            tool.name(),
-            took.as_secs_f64(),
-        );
+        self.record_throughput(samples, "backup, MB a second", tool.name(), took.as_secs_f64());
         let into = self.path("restored");
         remove(&into)?;
         remove(&data)?;
@@ -363,7 +360,13 @@ impl Workspace {
         remove(&into)
     }
 
-    fn record_throughput(&self, samples: &mut Samples, measure: &'static str, name: &'static str, seconds: f64) {
+    fn record_throughput(
+        &self,
+        samples: &mut Samples,
+        measure: &'static str,
+        name: &'static str,
+        seconds: f64,
+    ) {
         samples.add(measure, name, self.data_bytes as f64 / 1e6 / seconds);
         measure::reap();
     }

@@ -52,8 +52,13 @@ pub trait BackupTool {
     /// Starts the helper process that must run before the server starts.
     fn start_helper(&self, workspace: &Workspace, data: &Path) -> Result<HelperProcess>;
     /// Stops the helper and waits for any other processes that the tool started.
-    fn stop_helper(&self, workspace: &Workspace, helper: HelperProcess, peak_metric: &'static str, samples: &mut Samples)
-    -> Result<()>;
+    fn stop_helper(
+        &self,
+        workspace: &Workspace,
+        helper: HelperProcess,
+        peak_metric: &'static str,
+        samples: &mut Samples,
+    ) -> Result<()>;
     /// Performs unmeasured setup after the server has started.
     fn after_server_start(&self, _: &Workspace) -> Result<()> {
         Ok(())
@@ -143,7 +148,13 @@ impl BackupTool for Pgctl {
         Ok(Some(child))
     }
 
-    fn stop_helper(&self, _: &Workspace, helper: HelperProcess, peak_metric: &'static str, samples: &mut Samples) -> Result<()> {
+    fn stop_helper(
+        &self,
+        _: &Workspace,
+        helper: HelperProcess,
+        peak_metric: &'static str,
+        samples: &mut Samples,
+    ) -> Result<()> {
         let Some(mut child) = helper else { return Ok(()) };
         if let Some(mib) = peak_mib(child.id()) {
             samples.add(peak_metric, self.name(), mib);
@@ -267,7 +278,13 @@ impl BackupTool for PgBackRest {
         Ok(None)
     }
 
-    fn stop_helper(&self, workspace: &Workspace, _: HelperProcess, _: &'static str, _: &mut Samples) -> Result<()> {
+    fn stop_helper(
+        &self,
+        workspace: &Workspace,
+        _: HelperProcess,
+        _: &'static str,
+        _: &mut Samples,
+    ) -> Result<()> {
         // pgBackRest's workers keep running briefly and hold a lock.
         let started = Instant::now();
         loop {

@@ -110,7 +110,10 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
 fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
     for call in names {
         let name = call.rsplit('.').next().unwrap_or_default();
-        let user_function = catalog.functions.get(name).filter(|_| function_kind(call).is_none());
+        let user_function = catalog
+            .functions
+            .get(name)
+            .filter(|_| function_kind(call).is_none());
         if let Some(function) = user_function {
             if let Some(source) = catalog.find_dependency(&function.body, changed) {
                 return Err(format!("{name}() may read {source}, which the update changes"));
@@ -207,7 +210,9 @@ fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Res
             ConstraintKind::Unique { columns, .. } | ConstraintKind::Exclude { columns } => {
                 deferrable && columns.iter().any(is_updated)
             }
-            ConstraintKind::ForeignKey { columns, parent, .. } => parent == table && columns.iter().any(is_updated),
+            ConstraintKind::ForeignKey { columns, parent, .. } => {
+                parent == table && columns.iter().any(is_updated)
+            }
             _ => false,
         };
         if at_risk {

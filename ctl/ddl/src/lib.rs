@@ -8,15 +8,15 @@
 //! * [`plan`] turns scripts into rollout steps.
 //! * [`expand`] plans type changes and renames during which the old and the new application run concurrently.
 
+pub mod analysis;
 mod batches;
 pub mod catalog;
 pub mod expand;
 pub mod lint;
 pub mod model;
-pub mod plan;
 pub mod parse;
+pub mod plan;
 pub mod report;
 pub mod rules;
 mod suppression;
 pub mod text;
-pub mod analysis;

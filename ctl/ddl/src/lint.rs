@@ -2,14 +2,15 @@
 //! transaction holds, and suppression comments.
 
 mod savepoints;
+mod suppression;
 
+use crate::analysis::{Analysis, AnalysisContext, Finding, LockMode, Severity, analyze_statement};
 use crate::catalog::Catalog;
-use crate::model::{StatementKind, Name, Statement, TableAction};
+use crate::model::{Name, Statement, StatementKind, TableAction};
 use crate::parse::{Script, first_lookalike, script, without_trailing_comment};
 use crate::rules;
 use crate::suppression::{Suppression, check_directive, of_file, of_statement};
-use crate::text::{TransactionMode, MigrationTool, line_ending, detect_tool};
-use crate::analysis::{AnalysisContext, Finding, LockMode, Severity, Analysis, analyze_statement};
+use crate::text::{MigrationTool, TransactionMode, detect_tool, line_ending};
 use savepoints::Savepoints;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -220,7 +221,10 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
 
 /// Reports a pasted character in a statement that is valid, but probably names the wrong object.
 fn lookalike(statement: &Statement) -> Option<Remark> {
-    if matches!(statement.kind, StatementKind::Unparsed { .. } | StatementKind::PsqlCommand(_)) {
+    if matches!(
+        statement.kind,
+        StatementKind::Unparsed { .. } | StatementKind::PsqlCommand(_)
+    ) {
         return None;
     }
     let (offset, message) = first_lookalike(&statement.sql)?;
@@ -516,50 +520,13 @@ impl<'o> Session<'o> {
             _ => {}
         }
     }
-
-    fn suppress(&self, verdict: &mut Analysis, file_wide: &[Suppression], statement_level: &[Suppression]) {
-        let mut without_reason = Vec::new();
-        for suppression in statement_level.iter().chain(file_wide) {
-            if !suppression.has_reason {
-                without_reason.extend(&suppression.rules);
-            }
-        }
-        let matches_rule = |word: &String, id: &str| rules::find(word).is_some_and(|rule| rule.id == id);
-        let mut accepted = false;
-        verdict.findings.retain(|finding| {
-            let suppressed = statement_level
-                .iter()
-                .chain(file_wide)
-                .any(|suppression| suppression.has_reason && suppression.rules.contains(&finding.rule));
-            let kept = !suppressed && !self.options.ignore.iter().any(|rule| matches_rule(rule, finding.rule));
-            accepted |= !kept;
-            kept
-        });
-        if accepted {
-            // Do not rewrite a statement whose finding was deliberately suppressed.
-            verdict.fix = None;
-        }
-        for finding in &mut verdict.findings {
-            let severity = self
-                .options
-                .severity
-                .iter()
-                .find(|(rule, _)| matches_rule(rule, finding.rule));
-            if let Some((_, severity)) = severity {
-                finding.severity = *severity;
-            }
-            if without_reason.contains(&finding.rule) {
-                finding.message.push_str(
-                    " (Not suppressed: a suppression needs a reason, `-- pgctl:ignore H45 because ...`.)",
-                );
-            }
-        }
-    }
 }
 
 fn strings_of(kind: &StatementKind) -> &[String] {
     match kind {
-        StatementKind::Insert { strings, .. } | StatementKind::Update { strings, .. } | StatementKind::Query { strings, .. } => strings,
+        StatementKind::Insert { strings, .. }
+        | StatementKind::Update { strings, .. }
+        | StatementKind::Query { strings, .. } => strings,
         _ => &[],
     }
 }

@@ -115,7 +115,10 @@ fn only_non_blocking_steps_wait_without_timeout() {
     }
     let check = steps("ALTER TABLE orders ADD CONSTRAINT c CHECK (amount > 0)");
     assert_eq!(
-        check.iter().map(|step| step.may_wait_for_locks).collect::<Vec<_>>(),
+        check
+            .iter()
+            .map(|step| step.may_wait_for_locks)
+            .collect::<Vec<_>>(),
         [false, true],
         "{check:?}"
     );
@@ -136,8 +139,15 @@ fn plans_undo_statements() {
     assert_eq!(all[1].undo, ["DROP TABLE n"]);
     assert!(all[2].undo.is_empty(), "a dropped column cannot be restored");
     let all_of = steps("ALTER TABLE orders ADD COLUMN b int, ALTER COLUMN amount SET STATISTICS 500");
-    assert!(all_of[0].undo.is_empty(), "the previous statistics target is unknown");
-    assert_eq!(all[3].undo, ["DROP VIEW v", "DROP TABLE a"], "undo runs in reverse order");
+    assert!(
+        all_of[0].undo.is_empty(),
+        "the previous statistics target is unknown"
+    );
+    assert_eq!(
+        all[3].undo,
+        ["DROP VIEW v", "DROP TABLE a"],
+        "undo runs in reverse order"
+    );
     let all = steps(
         "ALTER TABLE orders RENAME COLUMN amount TO sum; ALTER TABLE orders RENAME TO \"Sales\"; \
          ALTER TABLE customers RENAME CONSTRAINT customers_pkey TO pk; ALTER TABLE IF EXISTS parts RENAME TO pieces",

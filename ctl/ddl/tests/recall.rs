@@ -1,8 +1,8 @@
 //! Tests that each dangerous example triggers its rule, and that no harmless example is reported as dangerous.
 
+use ddl::analysis::Severity;
 use ddl::lint::{Options, lint, schema};
 use ddl::rules::RULES;
-use ddl::analysis::Severity;
 
 #[test]
 fn hazards_are_found_and_harmless_statements_are_not() {

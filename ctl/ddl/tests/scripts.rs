@@ -1,7 +1,7 @@
 //! Tests linting whole scripts: transactions, newly created tables, suppressions, fixes and invalid input.
 
 use ddl::catalog::Catalog;
-use ddl::lint::{AnalyzedFile, Options, apply_fixes, load_schema_file, lint, schema};
+use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint, load_schema_file, schema};
 use ddl::plan::{PlanOptions, plan};
 use ddl::report;
 use proptest::prelude::*;
@@ -264,7 +264,11 @@ fn reports_concurrent_detach_with_default_partition() {
     );
     let without_default = dump.replace("CREATE TABLE d PARTITION OF p DEFAULT;", "");
     assert_eq!(
-        count_findings(&without_default, "ALTER TABLE p DETACH PARTITION c CONCURRENTLY;", "H58"),
+        count_findings(
+            &without_default,
+            "ALTER TABLE p DETACH PARTITION c CONCURRENTLY;",
+            "H58"
+        ),
         0
     );
 }

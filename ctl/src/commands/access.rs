@@ -1,11 +1,11 @@
 //! `pgctl access`: manages credentials for users who must not have the cluster secret.
 
 use crate::cli::Globals;
+use crate::credentials;
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::credentials;
 use crate::session::{Client, Intent, Session};
-use crate::wall_time::{parse_duration, now_ms, utc};
+use crate::wall_time::{now_ms, parse_duration, utc};
 use clap::{Subcommand, ValueEnum};
 use proto::control::{ChangeAccessRequest, ChangePasswordsRequest, GetAccessesRequest};
 use serde::Serialize;
@@ -200,7 +200,8 @@ async fn change(session: &Session, name: &str, granted: Option<(Role, u64)>) -> 
 
 async fn grant(globals: &Globals, name: &str, role: Role, validity: Duration) -> Result<(), Failure> {
     crate::private_output::restrict();
-    let (secret, _) = credentials::secret_file_path(globals.secret_file.as_deref(), globals.cluster.as_deref());
+    let (secret, _) =
+        credentials::secret_file_path(globals.secret_file.as_deref(), globals.cluster.as_deref());
     let until = Duration::from_millis(now_ms().unsigned_abs()) + validity;
     let until_unix_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
     let access = trust::issue_credential(&secret, name, role, UNIX_EPOCH + until).map_err(|error| Failure::Refused {
@@ -234,8 +235,10 @@ const MAX_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 const MIN_VALIDITY: Duration = Duration::from_secs(3_600);
 
 fn parse_validity(text: &str) -> Result<Duration, String> {
-    parse_duration(text).and_then(|validity| match (MIN_VALIDITY..=MAX_VALIDITY).contains(&validity) {
-        true => Ok(validity),
-        false => Err("validity period must be from 1h to 10y".to_owned()),
-    })
+    parse_duration(text).and_then(
+        |validity| match (MIN_VALIDITY..=MAX_VALIDITY).contains(&validity) {
+            true => Ok(validity),
+            false => Err("validity period must be from 1h to 10y".to_owned()),
+        },
+    )
 }

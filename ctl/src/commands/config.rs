@@ -155,7 +155,11 @@ pub(super) async fn read(ctx: &CommandContext) -> Result<Settings, Failure> {
     ctx.session.call(Intent::Read, rpc).await
 }
 
-async fn change(ctx: &CommandContext, version: u64, mut assignments: Vec<Assignment>) -> Result<Settings, Failure> {
+async fn change(
+    ctx: &CommandContext,
+    version: u64,
+    mut assignments: Vec<Assignment>,
+) -> Result<Settings, Failure> {
     if assignments.iter().any(|one| redact::has_placeholder(&one.value)) {
         assignments.push(Assignment {
             key: redact::KEEP_SECRETS.to_owned(),

@@ -116,7 +116,11 @@ pub async fn run(
     }
 }
 
-async fn print_cluster_dsn(ctx: &CommandContext, options: &DsnOptions, dsn_format: &DsnFormat) -> Result<(), Failure> {
+async fn print_cluster_dsn(
+    ctx: &CommandContext,
+    options: &DsnOptions,
+    dsn_format: &DsnFormat,
+) -> Result<(), Failure> {
     let hosts = servers(ctx, options).await?;
     let dsn = match dsn_format.driver {
         Some(driver) => {
@@ -205,7 +209,10 @@ fn keywords(hosts: &[(String, String)], args: &DsnOptions) -> String {
             .map(|name| format!("dbname={}", quoted(name))),
     );
     words.extend(args.user.as_deref().map(|name| format!("user={}", quoted(name))));
-    words.push(format!("target_session_attrs={}", target_session_attrs(args.role)));
+    words.push(format!(
+        "target_session_attrs={}",
+        target_session_attrs(args.role)
+    ));
     words.push(format!("connect_timeout={CONNECT_TIMEOUT}"));
     if args.role == Role::Balanced {
         words.push("load_balance_hosts=random".to_owned());
@@ -344,7 +351,8 @@ mod tests {
     #[test]
     fn each_driver_gets_its_own_form() {
         let hosts = hosts(&cluster());
-        let for_driver = |driver, role| drivers::connection_string(driver, &hosts, &args(role, Some("app"), Some("ann")));
+        let for_driver =
+            |driver, role| drivers::connection_string(driver, &hosts, &args(role, Some("app"), Some("ann")));
         assert_eq!(
             for_driver(Driver::Jdbc, Role::Balanced),
             "jdbc:postgresql://n2:5432,n1:5432/app?user=ann&targetServerType=any&loadBalanceHosts=true&connectTimeout=2&sslResponseTimeout=1000"
@@ -353,9 +361,13 @@ mod tests {
             for_driver(Driver::Dotnet, Role::Primary),
             "Host=n2:5432,n1:5432;Database=app;Username=ann;Target Session Attributes=read-write;Timeout=2"
         );
-        let single = drivers::connection_string(Driver::Dotnet, &hosts[..1], &args(Role::Primary, None, None));
+        let single =
+            drivers::connection_string(Driver::Dotnet, &hosts[..1], &args(Role::Primary, None, None));
         assert_eq!(single, "Host=n2:5432;Timeout=2");
-        assert!(for_driver(Driver::Node, Role::Primary).ends_with("?target_session_attrs=primary&connect_timeout=2"));
+        assert!(
+            for_driver(Driver::Node, Role::Primary)
+                .ends_with("?target_session_attrs=primary&connect_timeout=2")
+        );
         assert!(for_driver(Driver::Asyncpg, Role::Balanced).ends_with("?target_session_attrs=any"));
         for driver in [Driver::Go, Driver::Asyncpg, Driver::Python] {
             let uri = for_driver(driver, Role::Primary);

@@ -32,7 +32,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let mut explanation = ctx.session.call(Intent::Read, rpc).await?;
     if args.shut {
         explanation.cluster.retain(|gate| !gate.open);
-        explanation.nodes
+        explanation
+            .nodes
             .iter_mut()
             .for_each(|node| node.gates.retain(|gate| !gate.open));
     }

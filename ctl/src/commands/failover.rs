@@ -35,7 +35,8 @@ pub struct Args {
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let preview_request = PreviewFailoverRequest { to: args.to.clone() };
-    let rpc = async |mut client: crate::session::Client| client.preview_failover(preview_request.clone()).await;
+    let rpc =
+        async |mut client: crate::session::Client| client.preview_failover(preview_request.clone()).await;
     let risk = ctx.session.call(Intent::Read, rpc).await?;
     if args.preview {
         return match ctx.format {
@@ -66,7 +67,10 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     };
     let outcome = ctx
         .session
-        .follow(async |mut client| client.failover(request.clone()).await, print_stage)
+        .follow(
+            async |mut client| client.failover(request.clone()).await,
+            print_stage,
+        )
         .await?;
     finish(ctx, &outcome)
 }
@@ -98,7 +102,8 @@ fn describe(risk: &FailoverRisk) -> Vec<String> {
             "at risk: {} of WAL, commits of at most the last {}",
             risk.bytes_at_risk
                 .map_or_else(|| "an unknown amount".to_owned(), bytes),
-            risk.span_at_risk_ms.map_or_else(|| "(unknown)".to_owned(), format_duration),
+            risk.span_at_risk_ms
+                .map_or_else(|| "(unknown)".to_owned(), format_duration),
         )
     });
     if !risk.target_ready {

@@ -276,7 +276,10 @@ mod tests {
             results: vec![test_result("n1", "on", "")],
             turned_off: None,
         };
-        assert!(check_test_results(&test, true).is_err(), "no power-off was attempted");
+        assert!(
+            check_test_results(&test, true).is_err(),
+            "no power-off was attempted"
+        );
         for (result, is_off) in [
             (test_result("n1", "on", ""), false),
             (test_result("n1", "", "no answer"), false),

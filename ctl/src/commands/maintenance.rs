@@ -99,7 +99,10 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let mut done = 0;
     for database in databases.iter().map(|row| &row[0]) {
         let client = server.connect(Some(database)).await?;
-        client.rows(THROTTLE_SQL).await.map_err(|error| connection_error(done, &error))?;
+        client
+            .rows(THROTTLE_SQL)
+            .await
+            .map_err(|error| connection_error(done, &error))?;
         for table in query_strings(&client, tables).await? {
             if args.lasts.is_some_and(|lasts| run_started.elapsed() >= lasts) {
                 eprintln!("time limit reached; run the command again to continue");
@@ -152,7 +155,10 @@ fn show(format: Format, table: TableResult) -> Result<(), Failure> {
 /// Waits until the standbys' replay lag is low, so that maintenance does not delay a failover.
 async fn wait_for_standbys(client: &Client, done: usize) -> Result<(), Failure> {
     let mut reported = false;
-    while !query_bool(client, STANDBYS_CAUGHT_UP).await.map_err(|_| connection_lost(done))? {
+    while !query_bool(client, STANDBYS_CAUGHT_UP)
+        .await
+        .map_err(|_| connection_lost(done))?
+    {
         if !reported {
             eprintln!("waiting for a standby to catch up");
             reported = true;

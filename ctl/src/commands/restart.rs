@@ -100,7 +100,9 @@ async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
     let started = Instant::now();
     let cluster = loop {
         match loaded_cluster(session).await {
-            Err(Failure::Refused { id, .. }) if id == "unavailable" && started.elapsed() < STARTUP_TIMEOUT => {
+            Err(Failure::Refused { id, .. })
+                if id == "unavailable" && started.elapsed() < STARTUP_TIMEOUT =>
+            {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             answer => break answer?,
@@ -117,7 +119,8 @@ async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
         .feature_level
         .as_ref()
         .is_some_and(|level| level.level >= PROCEDURE_LEVEL);
-    match procedure::call_procedures(&session.clone().with_min_timeout(PLAN_TIMEOUT), Intent::Read, rpc).await {
+    match procedure::call_procedures(&session.clone().with_min_timeout(PLAN_TIMEOUT), Intent::Read, rpc).await
+    {
         Err(Failure::Unreachable { .. }) if !is_current => plan_for_older_agents(&cluster, args),
         answer => answer,
     }
@@ -131,7 +134,10 @@ fn plan_for_older_agents(cluster: &Cluster, args: &Args) -> Result<RestartPlan, 
         has_pending_restart: !member.pending_restart.is_empty(),
         has_lowered: !member.lowered.is_empty(),
     };
-    let candidates: Vec<_> = select_data_nodes(cluster, &[])?.into_iter().map(candidate).collect();
+    let candidates: Vec<_> = select_data_nodes(cluster, &[])?
+        .into_iter()
+        .map(candidate)
+        .collect();
     let selection = RestartSelection {
         nodes: &args.nodes,
         only_pending: args.pending,
@@ -155,7 +161,12 @@ async fn loaded_cluster(session: &Session) -> Result<Cluster, Failure> {
     Ok(cluster)
 }
 
-async fn restart(ctx: &CommandContext, args: &Args, plan: &RestartPlan, due: Option<i64>) -> Result<(), Failure> {
+async fn restart(
+    ctx: &CommandContext,
+    args: &Args,
+    plan: &RestartPlan,
+    due: Option<i64>,
+) -> Result<(), Failure> {
     if !plan.primary.is_empty() {
         output::warn_unlogged("the restart");
     }

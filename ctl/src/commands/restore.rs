@@ -3,9 +3,9 @@
 mod account;
 mod in_place;
 mod recovery_config;
-mod temp_server;
 mod table;
 mod tablespaces;
+mod temp_server;
 
 use crate::cli::Globals;
 use crate::failure::Failure;
@@ -16,8 +16,9 @@ use account::Account;
 use agent_core::pg::{Lsn, TimelineId};
 use clap::{ArgGroup, ValueEnum};
 use repository::{
-    BackupMetadata, Destination, RestoreEstimate, Inventory, TablespaceMapping, RestorePlan, RecoverySetup, TablespaceRemap, Tablespace, RecoveryTarget,
-    RestoreRequest, chain, inventory, inventory_from, check_commit_after_target, latest_drill_speed, parse_time_exactly, plan_with_wal_search, restored_sizes,
+    BackupMetadata, Destination, Inventory, RecoverySetup, RecoveryTarget, RestoreEstimate, RestorePlan,
+    RestoreRequest, Tablespace, TablespaceMapping, TablespaceRemap, chain, check_commit_after_target,
+    inventory, inventory_from, latest_drill_speed, parse_time_exactly, plan_with_wal_search, restored_sizes,
 };
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -307,9 +308,16 @@ async fn plan_with(
         timeline,
     };
     let (repository, line) = (&opened.repository, &opened.incarnation_key);
-    let plan = plan_with_wal_search(repository, line, entries, &wal_inventory, &plan_request, |segment| {
-        show_status_line(&format!("searching for the recovery target in {segment}"));
-    });
+    let plan = plan_with_wal_search(
+        repository,
+        line,
+        entries,
+        &wal_inventory,
+        &plan_request,
+        |segment| {
+            show_status_line(&format!("searching for the recovery target in {segment}"));
+        },
+    );
     let plan = match plan.await {
         Ok(plan) => match check_commit_after_target(repository, line, &wal_inventory, &plan).await {
             Some(why) => Err(why),
@@ -324,7 +332,8 @@ async fn plan_with(
             "Check `pgctl backup list` and `pgctl wal holes`.",
         )
     })?;
-    let needs_search = args.backup.is_none() && matches!(target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
+    let needs_search =
+        args.backup.is_none() && matches!(target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
     if needs_search && plan.target_at.is_none() {
         return Err(no_plan(
             "no such restore point or transaction in the WAL archived since the oldest backup".to_owned(),
@@ -347,7 +356,10 @@ async fn plan_with(
         );
     }
     // An unreadable drill report only affects the time estimate, so it must not prevent the restore.
-    let pace = latest_drill_speed(&opened.repository, &opened.incarnation_key).await.ok().flatten();
+    let pace = latest_drill_speed(&opened.repository, &opened.incarnation_key)
+        .await
+        .ok()
+        .flatten();
     let all = sizes.1.iter().fold(sizes.0, |sum, space| sum + space.bytes);
     let forecast = RestoreEstimate::new(&plan, &entry, all, &wal_inventory, pace.as_ref());
     Ok(PreparedPlan {
@@ -374,7 +386,10 @@ async fn restore(
     account: Option<&Account>,
 ) -> Result<Restored, Failure> {
     let PreparedPlan {
-        plan, entry, wal_inventory, ..
+        plan,
+        entry,
+        wal_inventory,
+        ..
     } = planned;
     if let Some(account) = account {
         for mapping in mappings {
@@ -396,7 +411,9 @@ async fn restore(
         }
     }
     let into = prepare(into)?;
-    let lines = describe(planned).into_iter().chain(tablespaces::describe(mappings));
+    let lines = describe(planned)
+        .into_iter()
+        .chain(tablespaces::describe(mappings));
     lines.for_each(|line| eprintln!("{line}"));
     let all = mappings
         .iter()
@@ -487,7 +504,10 @@ fn preview(
 
 fn describe(planned: &PreparedPlan) -> Vec<String> {
     let PreparedPlan {
-        plan, entry, wal_inventory, ..
+        plan,
+        entry,
+        wal_inventory,
+        ..
     } = planned;
     let time = |ms: i64| utc(u64::try_from(ms).unwrap_or(0));
     let mut lines = vec![

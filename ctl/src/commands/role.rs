@@ -8,8 +8,8 @@ use crate::server::{Server, cause, is_true};
 use clap::Subcommand;
 use pg_client::Client;
 use serde::Serialize;
+use spec::{RoleSpec, Rule};
 use std::path::{Path, PathBuf};
-use spec::{Rule, RoleSpec};
 
 /// Manage least-privilege database roles for applications and users
 #[derive(Debug, clap::Args)]

@@ -149,7 +149,11 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
             network::check_ports(&file, None).await?;
             // A new database has no system identifier yet.
             let incarnation = file.system_id().map_or("new".to_owned(), |id| id.to_string());
-            encryption::check(&file.repositories()?, &IncarnationKey::from_parts(cluster_name, &incarnation)).await?;
+            encryption::check(
+                &file.repositories()?,
+                &IncarnationKey::from_parts(cluster_name, &incarnation),
+            )
+            .await?;
             file.install()?;
             secret.map(NewFile::finish).transpose()?;
             file

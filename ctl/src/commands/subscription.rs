@@ -170,7 +170,9 @@ async fn show(format: Format, string: &str) -> Result<(), Failure> {
     // The view does not exist before PostgreSQL 15.
     let statistics = rows(&client, STATISTICS).await.unwrap_or_default();
     let sum_counters = |subscription_name: &str, counts: &dyn Fn(&str) -> bool| {
-        let row = statistics.iter().find(|row| row[0].as_deref() == Some(subscription_name))?;
+        let row = statistics
+            .iter()
+            .find(|row| row[0].as_deref() == Some(subscription_name))?;
         let found: serde_json::Map<String, serde_json::Value> =
             serde_json::from_str(row[1].as_deref()?).ok()?;
         let counts: Vec<u64> = found

@@ -65,7 +65,10 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     };
     let last_progress = ctx
         .session
-        .follow(async |mut client| client.switchover(request.clone()).await, print_stage)
+        .follow(
+            async |mut client| client.switchover(request.clone()).await,
+            print_stage,
+        )
         .await?;
     finish(ctx, &last_progress)
 }
@@ -112,7 +115,11 @@ pub fn finish(ctx: &CommandContext, last_progress: &Progress) -> Result<(), Fail
     if ctx.format == Format::Json {
         output::json(last_progress)?;
     } else if outcome.succeeded {
-        output::one_line(format!("{} ({})", last_progress.message, format_duration(last_progress.elapsed_ms)))?;
+        output::one_line(format!(
+            "{} ({})",
+            last_progress.message,
+            format_duration(last_progress.elapsed_ms)
+        ))?;
     }
     if outcome.succeeded {
         return Ok(());

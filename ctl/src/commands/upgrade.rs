@@ -11,7 +11,7 @@ use proto::upgrade::upgrade_client::UpgradeClient;
 use proto::upgrade::{
     CompareRequest, DirectRequest, PlanReply, PlanRequest, StartRequest, Status, StatusRequest, UpgradeState,
 };
-use reports::{count_blocking_checks, print_finished, print_cutover_result, show, print_plan};
+use reports::{count_blocking_checks, print_cutover_result, print_finished, print_plan, show};
 use std::time::{Duration, Instant};
 use tonic::Response;
 use tonic::transport::Channel;
@@ -212,7 +212,13 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 output::warn_unlogged("the cutover");
             }
             confirm(question, answer.yes)?;
-            let state = execute_request(&session, answer.request("cutover"), &["switched"], reverted_phases).await?;
+            let state = execute_request(
+                &session,
+                answer.request("cutover"),
+                &["switched"],
+                reverted_phases,
+            )
+            .await?;
             let state = wait_for_downtime(&session, state, max_polls).await;
             print_cutover_result(
                 globals.output,
@@ -264,7 +270,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 answer.yes,
             )?;
             let old = session.cluster().await?;
-            let state = execute_request(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
+            let state =
+                execute_request(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
             if state.replace {
                 replacement::wait(&session, &old).await;
             }
@@ -328,7 +335,12 @@ async fn plan(session: &Session, version: &TargetArgs, rehearse: bool) -> Result
 }
 
 async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
-    let reply = plan(&globals.session()?.with_min_timeout(PLAN_TIMEOUT), &args.version, false).await?;
+    let reply = plan(
+        &globals.session()?.with_min_timeout(PLAN_TIMEOUT),
+        &args.version,
+        false,
+    )
+    .await?;
     if count_blocking_checks(&reply) > 0 {
         return print_plan(globals.output, args.version.to, &reply);
     }
@@ -349,7 +361,12 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         ..Default::default()
     };
     let rpc = async |mut client: Client| client.start(request.clone()).await;
-    let begun = call_upgrade(&globals.session()?.with_min_timeout(PLAN_TIMEOUT), Intent::Write, rpc).await?;
+    let begun = call_upgrade(
+        &globals.session()?.with_min_timeout(PLAN_TIMEOUT),
+        Intent::Write,
+        rpc,
+    )
+    .await?;
     show(globals.output, &begun)
 }
 
@@ -429,7 +446,8 @@ async fn execute_request(
     loop {
         let Some(upgrade) = last.upgrade else {
             // After a finish, only an agent that has already moved to the new cluster reports no upgrade.
-            if let Some(finishing) = last_seen.filter(|it: &UpgradeState| it.replace && request.order == "finish")
+            if let Some(finishing) =
+                last_seen.filter(|it: &UpgradeState| it.replace && request.order == "finish")
             {
                 return Ok(UpgradeState {
                     phase: "finished".to_owned(),

@@ -457,7 +457,10 @@ fn fence_test_reports_result_of_every_agent() {
         cluster: cluster(),
         fence_test: proto::control::FenceTest {
             node: "n2".to_owned(),
-            results: vec![test_result("n1", "on", ""), test_result("n3", "", "no route to 10.0.9.2")],
+            results: vec![
+                test_result("n1", "on", ""),
+                test_result("n3", "", "no route to 10.0.9.2"),
+            ],
             turned_off: None,
         },
         ..Script::default()

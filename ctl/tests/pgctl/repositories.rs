@@ -24,7 +24,9 @@ fn write_dump(paths: [&Path; 2]) {
             database: "shop".to_owned(),
             ..Dump::new(DUMP, &incarnation)
         };
-        let mut writer = DumpWriter::begin(&repositories, &incarnation, dump).await.expect("begins");
+        let mut writer = DumpWriter::begin(&repositories, &incarnation, dump)
+            .await
+            .expect("begins");
         writer.write(ROWS).await.expect("is written");
         writer.finish(1).await.expect("ends");
     });

@@ -24,21 +24,21 @@
 
 pub mod cluster;
 pub mod decide;
-pub mod site_handover;
 pub mod health;
 pub mod ids;
 pub mod lease;
-pub mod streaming_diagnosis;
 pub mod pg;
+pub mod probe_results;
 pub mod reason;
 pub mod redact;
 pub mod rollout;
 pub mod sabotage;
 pub mod schedule;
 pub mod shared;
+pub mod site_handover;
+pub mod streaming_diagnosis;
 pub mod time;
 pub mod timing;
 pub mod units;
 pub mod view;
-pub mod probe_results;
 pub mod watchdog;

@@ -273,7 +273,8 @@ impl Cron {
         let [month, day_of_month, weekday] =
             [date.month(), date.day(), date.weekday().to_sunday_zero_offset()]
                 .map(|number| u64::from(number.unsigned_abs()));
-        let (month_day_matches, weekday_matches) = (has(self.days, day_of_month), has(self.weekdays, weekday));
+        let (month_day_matches, weekday_matches) =
+            (has(self.days, day_of_month), has(self.weekdays, weekday));
         let fits = if self.either_day {
             month_day_matches || weekday_matches
         } else {

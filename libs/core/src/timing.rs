@@ -304,7 +304,8 @@ mod tests {
 
     #[test]
     fn watchdog_timeout_must_fit_the_profile() {
-        let window = |profile: TimingProfile, timeout_s| profile.timing().watchdog_keepalive_window(timeout_s);
+        let window =
+            |profile: TimingProfile, timeout_s| profile.timing().watchdog_keepalive_window(timeout_s);
         assert_eq!(
             window(TimingProfile::Default, 1),
             Some(Duration::from_millis(1_194))
@@ -324,7 +325,10 @@ mod tests {
                 promise_ms: 30_000,
                 ..Timing::default()
             };
-            let window = timing.watchdog_keepalive_window(1).expect("the watchdog fits").as_millis();
+            let window = timing
+                .watchdog_keepalive_window(1)
+                .expect("the watchdog fits")
+                .as_millis();
             // Compare (P + W) / (1 - rho) + eps with L_w / (1 + rho), both multiplied by (1 - rho)(1 + rho) and 10^12.
             let (million, rho) = (1_000_000, u128::from(rho));
             let latest = |window: u128| {

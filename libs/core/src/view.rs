@@ -1,11 +1,11 @@
 //! Observations of servers and agents. These and the replicated state are the only inputs of a decision.
 
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::streaming_diagnosis::StreamingDiagnosis;
 use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};
-use crate::shared::Shared;
-use crate::time::MonoTime;
 use crate::probe_results::ProbeResults;
+use crate::shared::Shared;
+use crate::streaming_diagnosis::StreamingDiagnosis;
+use crate::time::MonoTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -49,7 +49,9 @@ pub fn decide(armed: Option<Epoch>, lease: &LeaseObservation) -> WatchdogAction 
     match (armed, fresh) {
         (None, Some(epoch)) => WatchdogAction::Arm(epoch),
         (Some(_), Some(epoch)) => WatchdogAction::Keepalive(epoch),
-        (Some(armed), None) if armed <= lease.fenced || lease.keepalive_window.is_none() => WatchdogAction::Disarm,
+        (Some(armed), None) if armed <= lease.fenced || lease.keepalive_window.is_none() => {
+            WatchdogAction::Disarm
+        }
         (Some(_) | None, None) => WatchdogAction::Idle,
     }
 }
@@ -98,7 +100,11 @@ mod tests {
             now: at(1_400),
             ..observation()
         };
-        assert_eq!(decide(armed, &late), WatchdogAction::Idle, "no keepalive, but still armed");
+        assert_eq!(
+            decide(armed, &late),
+            WatchdogAction::Idle,
+            "no keepalive, but still armed"
+        );
     }
 
     #[test]

@@ -87,6 +87,11 @@ fn check_commands(commit: &str, names: &str) {
         .filter_map(|name| name.strip_prefix("Command::"))
         .filter(|name| !name.contains('.'));
     let released: BTreeSet<String> = variants.map(str::to_lowercase).collect();
-    let tag = |case: &Value| case["command"]["do"].as_str().unwrap().replace('-', "");
+    let tag = |case: &Value| {
+        case["command"]["do"]
+            .as_str()
+            .expect("a command tag")
+            .replace('-', "")
+    };
     assert_eq!(corpus(commit).iter().map(tag).collect::<BTreeSet<_>>(), released);
 }

@@ -1,6 +1,6 @@
 //! Where and how to log in.
 
-use crate::conninfo::{self, ConninfoError, Environment, Host, Options, HostLocation, keyword};
+use crate::conninfo::{self, ConninfoError, Environment, Host, HostLocation, Options, keyword};
 use crate::tls::{Tls, TlsOptions};
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
@@ -27,7 +27,12 @@ impl Target {
     /// One server over TCP, with `sslmode=prefer` and a pinned `search_path`.
     pub fn tcp(host: &str, port: u16, user: &str) -> Target {
         let (name, place) = (host.to_owned(), HostLocation::Address(host.to_owned()));
-        Target::new(vec![Host { name, location: place, port }]).with("user", user)
+        Target::new(vec![Host {
+            name,
+            location: place,
+            port,
+        }])
+        .with("user", user)
     }
 
     /// One server over its Unix-domain socket, with a pinned `search_path`.
@@ -37,7 +42,12 @@ impl Target {
             directory.display().to_string(),
             HostLocation::Socket(directory.to_owned()),
         );
-        Target::new(vec![Host { name, location: place, port }]).with("user", user)
+        Target::new(vec![Host {
+            name,
+            location: place,
+            port,
+        }])
+        .with("user", user)
     }
 
     fn new(hosts: Vec<Host>) -> Target {

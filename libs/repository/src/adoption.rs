@@ -4,10 +4,10 @@
 //! content is permanently lost is reinitialized with a new ID, and its marker lists the IDs that it replaces. Agents
 //! that expect one of those IDs switch to the new repository, and reject the old disk if it reappears.
 
-use crate::format::cipher::random_name;
 use crate::config::RepositoryConfig;
-use crate::format::envelope::{self, HEADER_MAX};
 use crate::error::Error;
+use crate::format::cipher::random_name;
+use crate::format::envelope::{self, HEADER_MAX};
 use crate::format::layout::MARKER;
 use crate::repository::{FORMAT, RepositoryMarker, read_marker};
 use crate::store::Store;
@@ -51,7 +51,11 @@ pub async fn reinitialize(config: &RepositoryConfig, lost: &[String]) -> Result<
     reinitialize_store(&Store::connect(config).await?, lost, config.encrypts()).await
 }
 
-async fn reinitialize_store(store: &Store, lost: &[String], encrypted: bool) -> Result<(String, bool), Error> {
+async fn reinitialize_store(
+    store: &Store,
+    lost: &[String],
+    encrypted: bool,
+) -> Result<(String, bool), Error> {
     for id in lost {
         validate_id(store, id)?;
     }
@@ -103,7 +107,8 @@ async fn write_marker(
 }
 
 fn encode_marker(store: &Store, marker: &RepositoryMarker) -> Result<Bytes, Error> {
-    let encode_marker = serde_json::to_vec(marker).map_err(|error| wrong_repository(store, error.to_string()))?;
+    let encode_marker =
+        serde_json::to_vec(marker).map_err(|error| wrong_repository(store, error.to_string()))?;
     Ok(Bytes::from(encode_marker))
 }
 
@@ -140,7 +145,9 @@ mod tests {
 
     async fn open_error(config: &RepositoryConfig, known: &str) -> String {
         let opened = crate::Repository::open_to_write(config, Some(known)).await;
-        opened.expect_err("the repository ID should not match").to_string()
+        opened
+            .expect_err("the repository ID should not match")
+            .to_string()
     }
 
     #[tokio::test]
@@ -181,7 +188,9 @@ mod tests {
             .expect("asked twice");
         assert_eq!(again, (id.clone(), false));
         // A node that was offline throughout expects yet another ID.
-        let new_ids = reinitialize(&now, &["abcdef".to_owned()]).await.expect("one more");
+        let new_ids = reinitialize(&now, &["abcdef".to_owned()])
+            .await
+            .expect("one more");
         assert_eq!(new_ids, (id, true));
         crate::Repository::open_to_write(&now, Some("abcdef"))
             .await
@@ -200,7 +209,9 @@ mod tests {
             cluster_id: "c".to_owned(),
             at_ms: 1,
         };
-        crate::claim(&repository, &incarnation, &owner).await.expect("written");
+        crate::claim(&repository, &incarnation, &owner)
+            .await
+            .expect("written");
         std::fs::remove_file(dir.path().join(MARKER)).expect("lost");
         let why = reinitialize(&config, &[])
             .await

@@ -1,8 +1,8 @@
 //! The configuration of a repository: one `[[repository]]` entry.
 
-use crate::store::bucket::{Azure, Gcs, S3};
 use crate::format::codec::Codec;
 use crate::retention::RetentionPolicy;
+use crate::store::bucket::{Azure, Gcs, S3};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 

@@ -13,13 +13,13 @@
 //! objects and ownership records are specific to each repository and are not copied.
 
 use crate::backup::backup_metadata::{BackupMetadata, readable_backups};
+use crate::backup::finish_backup::publish_metadata;
 use crate::dump::Dump;
-use crate::format::envelope::Kind;
 use crate::error::Error;
+use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
-use crate::backup::finish_backup::publish_metadata;
 use crate::wal::wal_name::Segment;
 use futures::StreamExt;
 use serde::Serialize;
@@ -110,7 +110,11 @@ pub async fn copy(
 }
 
 /// Fails early if the source's repository key is missing or wrong.
-async fn check_source_key(from: &Repository, incarnation: &IncarnationKey, source: &[ListedObject]) -> Result<(), Error> {
+async fn check_source_key(
+    from: &Repository,
+    incarnation: &IncarnationKey,
+    source: &[ListedObject],
+) -> Result<(), Error> {
     let dir = format!("{}/", incarnation.keys());
     let key = source
         .iter()
@@ -161,7 +165,11 @@ impl CopyStep<'_> {
         match self {
             CopyStep::Objects(objects) => objects.iter().map(|listed| listed.key.clone()).collect(),
             CopyStep::Backup(entry) => {
-                let mut keys: Vec<String> = entry.objects(incarnation).into_iter().map(|(key, _)| key).collect();
+                let mut keys: Vec<String> = entry
+                    .objects(incarnation)
+                    .into_iter()
+                    .map(|(key, _)| key)
+                    .collect();
                 keys.extend(entry.blocks.is_none().then(|| incarnation.manifest(&entry.id)));
                 keys
             }
@@ -180,9 +188,7 @@ fn plan_steps<'a>(
 ) -> Vec<CopyStep<'a>> {
     let under = |dir: String| {
         let dir = format!("{dir}/");
-        let found = missing
-            .iter()
-            .filter(move |listed| listed.key.starts_with(&dir));
+        let found = missing.iter().filter(move |listed| listed.key.starts_with(&dir));
         found.copied().collect::<Vec<&'a ListedObject>>()
     };
     let first = [
@@ -449,7 +455,10 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
     }
 }
 
-fn part_keys_and_hashes(parts: &[crate::backup::backup_metadata::Part], key: impl Fn(usize) -> String) -> Vec<(String, String)> {
+fn part_keys_and_hashes(
+    parts: &[crate::backup::backup_metadata::Part],
+    key: impl Fn(usize) -> String,
+) -> Vec<(String, String)> {
     let numbered = parts.iter().enumerate();
     numbered
         .map(|(number, part)| (key(number), part.hash.clone()))

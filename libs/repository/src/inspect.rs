@@ -1,13 +1,13 @@
 //! What lies in a repository, for whoever finds one.
 
-use crate::store::ballast::BALLAST;
-use crate::config::{StoreLocation, RepositoryConfig};
-use crate::format::encryption::{read_plain, recorded_key};
+use crate::config::{RepositoryConfig, StoreLocation};
 use crate::error::Error;
+use crate::format::encryption::{read_plain, recorded_key};
 use crate::format::keys::{self, WrappedKey};
 use crate::format::layout::{IncarnationKey, MARKER};
 use crate::owner::Owner;
 use crate::repository::read_marker;
+use crate::store::ballast::BALLAST;
 use crate::store::{ListedObject, Store};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -92,7 +92,11 @@ pub async fn inspect(config: &RepositoryConfig) -> Result<RepositorySummary, Err
         summary.id = Some(marker.id);
         summary.format = Some(marker.format);
     }
-    summary.key = keys::load_repository_key(config).await.ok().flatten().map(|key| key.id());
+    summary.key = keys::load_repository_key(config)
+        .await
+        .ok()
+        .flatten()
+        .map(|key| key.id());
     let mut incarnations: BTreeMap<(String, String), IncarnationSummary> = BTreeMap::new();
     for listed in store.list("").await? {
         let components: Vec<&str> = listed.key.split('/').collect();
@@ -132,7 +136,11 @@ pub async fn inspect(config: &RepositoryConfig) -> Result<RepositorySummary, Err
     }
     summary.lines = incarnations.into_values().collect();
     for line in &mut summary.lines {
-        line.current_key = recorded_key(&store, &IncarnationKey::from_parts(&line.cluster, &line.incarnation)).await?;
+        line.current_key = recorded_key(
+            &store,
+            &IncarnationKey::from_parts(&line.cluster, &line.incarnation),
+        )
+        .await?;
     }
     if let Ok(StoreLocation::Directory(path)) = config.location() {
         find_temporary_files(path, &mut summary.temporary);

@@ -1,12 +1,12 @@
 //! Records which cluster owns an incarnation. A restored copy has the same system identifier as its source, and may be
 //! bootstrapped under the same cluster name. It must not archive into the source's incarnation.
 
-use crate::format::envelope::Kind;
 use crate::error::Error;
+use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::CreateOutcome;
 use crate::retention::succession::successors;
+use crate::store::CreateOutcome;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 
@@ -23,7 +23,10 @@ pub struct Owner {
 ///
 /// # Errors
 /// Fails if the listing fails or a record is damaged.
-pub async fn owner(repository: &Repository, incarnation: &IncarnationKey) -> Result<Option<(u64, Owner)>, Error> {
+pub async fn owner(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Option<(u64, Owner)>, Error> {
     let found = repository.read_all::<Owner>(&incarnation.owners()).await?;
     let numbered = found.into_iter().filter_map(|(key, owner)| {
         let number = key.rsplit('/').next()?.parse().ok()?;
@@ -36,7 +39,11 @@ pub async fn owner(repository: &Repository, incarnation: &IncarnationKey) -> Res
 ///
 /// # Errors
 /// Fails if another cluster owns it, or the store cannot be read or written.
-pub async fn claim(repository: &Repository, incarnation: &IncarnationKey, claimant: &Owner) -> Result<(), Error> {
+pub async fn claim(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    claimant: &Owner,
+) -> Result<(), Error> {
     if let Some((_, found)) = owner(repository, incarnation).await? {
         return check_owner(repository, incarnation, claimant, &found);
     }
@@ -45,7 +52,10 @@ pub async fn claim(repository: &Repository, incarnation: &IncarnationKey, claima
     }
     match owner(repository, incarnation).await? {
         Some((_, found)) => check_owner(repository, incarnation, claimant, &found),
-        None => Err(repository.damaged(&incarnation.owner(1), "object is missing after a successful write")),
+        None => Err(repository.damaged(
+            &incarnation.owner(1),
+            "object is missing after a successful write",
+        )),
     }
 }
 
@@ -76,7 +86,11 @@ impl Repository {
     ///
     /// # Errors
     /// As [`claim`].
-    pub async fn owned_by(&self, incarnation: &IncarnationKey, claimant: &Owner) -> Result<Repository, Error> {
+    pub async fn owned_by(
+        &self,
+        incarnation: &IncarnationKey,
+        claimant: &Owner,
+    ) -> Result<Repository, Error> {
         claim(self, incarnation, claimant).await?;
         let found = owner(self, incarnation).await?;
         let (number, found) = found.ok_or_else(|| self.lost_write_error(&incarnation.owner(1)))?;
@@ -97,7 +111,9 @@ impl Repository {
         self.rejected.store(true, Ordering::Relaxed);
         Err(Error::WrongRepository {
             repository: self.name().to_owned(),
-            why: format!("another cluster has taken over incarnation \"{incarnation}\"; see \"pgctl repo inspect\""),
+            why: format!(
+                "another cluster has taken over incarnation \"{incarnation}\"; see \"pgctl repo inspect\""
+            ),
         })
     }
 }
@@ -107,7 +123,11 @@ impl Repository {
 ///
 /// # Errors
 /// Fails on a concurrent takeover, or if the store cannot be read or written.
-pub async fn take_over(repository: &Repository, incarnation: &IncarnationKey, new_owner: &Owner) -> Result<bool, Error> {
+pub async fn take_over(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    new_owner: &Owner,
+) -> Result<bool, Error> {
     let last = owner(repository, incarnation).await?;
     if last
         .as_ref()
@@ -126,7 +146,12 @@ pub async fn take_over(repository: &Repository, incarnation: &IncarnationKey, ne
     }
 }
 
-fn check_owner(repository: &Repository, incarnation: &IncarnationKey, claimant: &Owner, found: &Owner) -> Result<(), Error> {
+fn check_owner(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    claimant: &Owner,
+    found: &Owner,
+) -> Result<(), Error> {
     if found.cluster_id == claimant.cluster_id {
         return Ok(());
     }
@@ -145,7 +170,12 @@ fn check_owner(repository: &Repository, incarnation: &IncarnationKey, claimant: 
     })
 }
 
-async fn write_owner(repository: &Repository, incarnation: &IncarnationKey, number: u64, owner: &Owner) -> Result<CreateOutcome, Error> {
+async fn write_owner(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    number: u64,
+    owner: &Owner,
+) -> Result<CreateOutcome, Error> {
     let name = format!("owner {number}");
     repository
         .create_json(incarnation.owner(number), Kind::Mark, &name, owner)
@@ -173,8 +203,12 @@ mod tests {
             .expect("a repository");
         let incarnation = IncarnationKey::new("prod", SystemId(7));
         let other_line = IncarnationKey::new("copy", SystemId(7));
-        claim(&repository, &incarnation, &owner_with_id("a")).await.expect("the incarnation is unowned");
-        claim(&repository, &incarnation, &owner_with_id("a")).await.expect("the owner can claim again");
+        claim(&repository, &incarnation, &owner_with_id("a"))
+            .await
+            .expect("the incarnation is unowned");
+        claim(&repository, &incarnation, &owner_with_id("a"))
+            .await
+            .expect("the owner can claim again");
         let refused = claim(&repository, &incarnation, &owner_with_id("b"))
             .await
             .expect_err("another cluster owns it");
@@ -186,7 +220,11 @@ mod tests {
         claim(&repository, &other_line, &owner_with_id("b"))
             .await
             .expect("another cluster name is a separate incarnation");
-        assert!(take_over(&repository, &incarnation, &owner_with_id("b")).await.expect("taken"));
+        assert!(
+            take_over(&repository, &incarnation, &owner_with_id("b"))
+                .await
+                .expect("taken")
+        );
         assert!(
             !take_over(&repository, &incarnation, &owner_with_id("b"))
                 .await

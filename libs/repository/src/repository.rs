@@ -2,15 +2,18 @@
 //!
 //! Invariant: [`Error::Missing`] is returned only if the store still has this repository's marker.
 
-use crate::format::cipher::{Secret, random_name};
+mod marker;
+
 use crate::config::RepositoryConfig;
-use crate::format::envelope::{self, HEADER_MAX, Header, Kind, Encoding};
 use crate::error::Error;
+use crate::format::cipher::{Secret, random_name};
+use crate::format::envelope::{self, Encoding, HEADER_MAX, Header, Kind};
 use crate::format::keys::{self, WrappedKey};
 use crate::format::layout::{IncarnationKey, MARKER};
 use crate::store::{CreateOutcome, ListedObject, Store};
 use bytes::Bytes;
 use futures::StreamExt;
+use marker::{check_conditional_writes, initialize};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -74,7 +77,10 @@ impl Repository {
     ///
     /// # Errors
     /// Fails like [`Repository::open`], if the ID does not match `known_id`, or if the store overwrites existing objects.
-    pub async fn open_to_write(config: &RepositoryConfig, known_id: Option<&str>) -> Result<Repository, Error> {
+    pub async fn open_to_write(
+        config: &RepositoryConfig,
+        known_id: Option<&str>,
+    ) -> Result<Repository, Error> {
         let store = Store::connect(config).await?;
         let wrong_repository = |why: String| Error::WrongRepository {
             repository: config.name.clone(),
@@ -131,7 +137,11 @@ impl Repository {
         Repository::from_marker(config, store, marker).await
     }
 
-    async fn from_marker(config: &RepositoryConfig, store: Store, marker: RepositoryMarker) -> Result<Repository, Error> {
+    async fn from_marker(
+        config: &RepositoryConfig,
+        store: Store,
+        marker: RepositoryMarker,
+    ) -> Result<Repository, Error> {
         let repository = config.name.clone();
         if marker.format != FORMAT {
             let why = format!(
@@ -197,7 +207,11 @@ impl Repository {
 
     /// A data key of that name, made now, with which [`Repository::create`] encrypts from here on. Fails without
     /// the current key, and does nothing in an unencrypted repository.
-    pub(crate) async fn with_new_data_key(&self, incarnation: &IncarnationKey, name: &str) -> Result<Repository, Error> {
+    pub(crate) async fn with_new_data_key(
+        &self,
+        incarnation: &IncarnationKey,
+        name: &str,
+    ) -> Result<Repository, Error> {
         Box::pin(self.record_key(incarnation)).await?;
         let Some(wrapping_key) = &self.repository_key else {
             return Ok(self.clone());
@@ -307,10 +321,12 @@ impl Repository {
         let encoding = match kind {
             // A data key is already wrapped, and must be readable without another data key.
             Kind::Key => Encoding::plain(),
-            Kind::Backup | Kind::History | Kind::Label | Kind::Pin | Kind::Mark | Kind::Evidence => Encoding {
-                codec: crate::format::codec::Codec::None,
-                ..encoding
-            },
+            Kind::Backup | Kind::History | Kind::Label | Kind::Pin | Kind::Mark | Kind::Evidence => {
+                Encoding {
+                    codec: crate::format::codec::Codec::None,
+                    ..encoding
+                }
+            }
             Kind::Segment | Kind::Partial | Kind::Part | Kind::Manifest => encoding,
         };
         let sealing = tokio::task::spawn_blocking(move || {
@@ -370,11 +386,18 @@ impl Repository {
             .encode_object(kind, name, BTreeMap::new(), content, Some(hash.clone()))
             .await?;
         let bytes = object.len() as u64;
-        self.create_unique_encoded(&key, object, &hash).await.map(|()| bytes)
+        self.create_unique_encoded(&key, object, &hash)
+            .await
+            .map(|()| bytes)
     }
 
     /// Like [`Repository::create_unique`], for an object already encoded by [`Repository::encode_object`].
-    pub(crate) async fn create_unique_encoded(&self, key: &str, object: Bytes, hash: &str) -> Result<(), Error> {
+    pub(crate) async fn create_unique_encoded(
+        &self,
+        key: &str,
+        object: Bytes,
+        hash: &str,
+    ) -> Result<(), Error> {
         self.check_write(key, &object).await?;
         self.store.create(key, object).await?;
         match self.header(key).await {
@@ -462,8 +485,8 @@ impl Repository {
                 "object \"{object_key}\" is encrypted; provide the key with key_file, key_variable or key_command"
             ))
         })?;
-        let incarnation =
-            IncarnationKey::from_object_key(object_key).ok_or_else(|| fail(format!("object \"{object_key}\" belongs to no incarnation")))?;
+        let incarnation = IncarnationKey::from_object_key(object_key)
+            .ok_or_else(|| fail(format!("object \"{object_key}\" belongs to no incarnation")))?;
         let key = incarnation.key(name);
         let object = self
             .store
@@ -538,47 +561,4 @@ pub(crate) async fn read_marker(store: &Store) -> Result<Option<RepositoryMarker
             key: MARKER.to_owned(),
             why: error.to_string(),
         })
-}
-
-/// Initializes an empty store as a repository. If several processes race, one wins and all return its marker.
-async fn initialize(store: &Store, config: &RepositoryConfig) -> Result<RepositoryMarker, Error> {
-    let fail = |why: String| Error::WrongRepository {
-        repository: store.name.to_string(),
-        why,
-    };
-    let id = random_name().ok_or_else(|| fail("could not generate random bytes".to_owned()))?;
-    let marker = RepositoryMarker {
-        format: FORMAT,
-        id,
-        in_place_of: Vec::new(),
-        encrypted: config.encrypts(),
-    };
-    let json = serde_json::to_vec(&marker).map_err(|error| fail(error.to_string()))?;
-    store.create(MARKER, Bytes::from(json)).await?;
-    read_marker(store)
-        .await?
-        .ok_or_else(|| fail(format!("\"{MARKER}\" is missing after a successful write")))
-}
-
-/// Checks that creating an object never overwrites one. Two primaries must never replace each other's WAL.
-async fn check_conditional_writes(store: &Store) -> Result<(), Error> {
-    let fail = |why: &str| Error::WrongRepository {
-        repository: store.name.to_string(),
-        why: why.to_owned(),
-    };
-    let name = random_name().ok_or_else(|| fail("could not generate random bytes"))?;
-    let key = format!("probe/{name}");
-    // The first result is ignored, because a retry after a lost reply reports an existing object. Only the second
-    // create must fail.
-    store.create(&key, Bytes::from_static(b"first")).await?;
-    let second = store.create(&key, Bytes::from_static(b"second")).await?;
-    let kept = store.get(&key).await?;
-    store.delete(&key).await?;
-    if second != CreateOutcome::Exists || kept.as_deref() != Some(b"first") {
-        return Err(fail(
-            "storage ignores conditional writes (create-if-absent) or loses acknowledged writes; use \
-             different storage",
-        ));
-    }
-    Ok(())
 }

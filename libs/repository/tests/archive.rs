@@ -3,7 +3,8 @@
 
 use agent_core::pg::{SystemId, TimelineId};
 use repository::{
-    Error, IncarnationKey, Repository, RepositoryConfig, Segment, WalSource, PutOutcome, WalFileContent, WalName,
+    Error, IncarnationKey, PutOutcome, Repository, RepositoryConfig, Segment, WalFileContent, WalName,
+    WalSource,
 };
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -115,14 +116,18 @@ async fn put_round_trips_and_is_idempotent() {
             .expect("put");
         assert_eq!(again, PutOutcome::AlreadyStored);
         assert!(
-            fixture.repository
+            fixture
+                .repository
                 .has_wal(&file, &fixture.source(node))
                 .await
                 .expect("checks")
         );
     }
     let reader = Repository::open(&fixture.config).await.expect("opens");
-    let fetched = reader.get_wal(&fixture.incarnation, file.name).await.expect("comes out");
+    let fetched = reader
+        .get_wal(&fixture.incarnation, file.name)
+        .await
+        .expect("comes out");
     assert_eq!(fetched.header.hash, file.hash());
     assert_eq!(fetched.header.about["node"], "n1");
     let missing = reader.get_wal(&fixture.incarnation, segment(6, 1).name).await;
@@ -133,7 +138,8 @@ async fn put_round_trips_and_is_idempotent() {
 async fn same_content_with_another_codec_is_not_a_conflict() {
     let fixture = Fixture::plain().await;
     let file = segment(5, 1);
-    fixture.repository
+    fixture
+        .repository
         .put_wal(&file, &fixture.source("n1"))
         .await
         .expect("put");
@@ -150,7 +156,8 @@ async fn same_content_with_another_codec_is_not_a_conflict() {
 async fn conflicting_content_is_rejected_and_quarantined() {
     let fixture = Fixture::plain().await;
     let (theirs, ours) = (segment(5, 1), segment(5, 2));
-    fixture.repository
+    fixture
+        .repository
         .put_wal(&theirs, &fixture.source("n1"))
         .await
         .expect("put");
@@ -171,11 +178,13 @@ async fn conflicting_content_is_rejected_and_quarantined() {
     );
 
     let (first, second) = (history(2, "1\t0/500000\tx\n"), history(2, "1\t0/600000\tx\n"));
-    fixture.repository
+    fixture
+        .repository
         .put_wal(&first, &fixture.source("n1"))
         .await
         .expect("put");
-    fixture.repository
+    fixture
+        .repository
         .put_wal(&first, &fixture.source("n2"))
         .await
         .expect("the same again");
@@ -200,12 +209,18 @@ async fn partial_segments_of_two_nodes_do_not_conflict() {
     };
     for node in ["n1", "n2"] {
         for fill in [1, 2] {
-            let put = fixture.repository.put_wal(&partial(fill), &fixture.source(node)).await;
+            let put = fixture
+                .repository
+                .put_wal(&partial(fill), &fixture.source(node))
+                .await;
             put.expect("a partial segment never blocks the archiver");
         }
     }
     assert_eq!(fixture.names("partial/000000010000000000000005.partial").len(), 4);
-    assert!(!fixture.path_of(&segment(5, 1)).exists(), "none became a whole one");
+    assert!(
+        !fixture.path_of(&segment(5, 1)).exists(),
+        "none became a whole one"
+    );
 }
 
 /// Rebuilds a segment's page header, because `WalFileContent` does not expose its content.
@@ -236,7 +251,8 @@ async fn diverged_wal_is_stored_separately() {
         "diverged WAL is not part of the archive"
     );
     let theirs = segment(5, 2);
-    fixture.repository
+    fixture
+        .repository
         .put_wal(&theirs, &fixture.source("n2"))
         .await
         .expect("archiving continues");
@@ -248,8 +264,10 @@ async fn one_of_two_concurrent_writers_wins() {
         let fixture = Fixture::plain().await;
         let (a, b) = (segment(round, 1), segment(round, 2));
         let (one, two) = (fixture.source("n1"), fixture.source("n2"));
-        let (first, second) =
-            tokio::join!(fixture.repository.put_wal(&a, &one), fixture.repository.put_wal(&b, &two));
+        let (first, second) = tokio::join!(
+            fixture.repository.put_wal(&a, &one),
+            fixture.repository.put_wal(&b, &two)
+        );
         let won = [&first, &second].iter().filter(|it| it.is_ok()).count();
         assert_eq!(won, 1, "{first:?} {second:?}");
         let kept = fixture
@@ -261,8 +279,10 @@ async fn one_of_two_concurrent_writers_wins() {
         assert_eq!(kept.header.hash, winner);
 
         let fixture = Fixture::plain().await;
-        let (first, second) =
-            tokio::join!(fixture.repository.put_wal(&a, &one), fixture.repository.put_wal(&a, &two));
+        let (first, second) = tokio::join!(
+            fixture.repository.put_wal(&a, &one),
+            fixture.repository.put_wal(&a, &two)
+        );
         assert!(
             first.is_ok() && second.is_ok(),
             "the same content: {first:?} {second:?}"
@@ -286,7 +306,8 @@ async fn damaged_object_is_not_served_or_counted_as_archived() {
     ];
     for (case, corrupt) in corruptions {
         let fixture = Fixture::plain().await;
-        fixture.repository
+        fixture
+            .repository
             .put_wal(&file, &fixture.source("n1"))
             .await
             .expect("put");
@@ -312,7 +333,8 @@ async fn damaged_object_is_not_served_or_counted_as_archived() {
 async fn misnamed_object_is_not_served() {
     let fixture = Fixture::plain().await;
     let (five, six) = (segment(5, 1), segment(6, 1));
-    fixture.repository
+    fixture
+        .repository
         .put_wal(&five, &fixture.source("n1"))
         .await
         .expect("put");
@@ -329,7 +351,8 @@ async fn misnamed_object_is_not_served() {
 async fn lost_mount_is_not_reported_as_missing_object() {
     let fixture = Fixture::plain().await;
     let file = segment(5, 1);
-    fixture.repository
+    fixture
+        .repository
         .put_wal(&file, &fixture.source("n1"))
         .await
         .expect("put");
@@ -340,7 +363,10 @@ async fn lost_mount_is_not_reported_as_missing_object() {
             fs::create_dir(&location).expect("an empty mount point");
         }
         for number in [5, 6] {
-            let get = fixture.repository.get_wal(&fixture.incarnation, segment(number, 1).name).await;
+            let get = fixture
+                .repository
+                .get_wal(&fixture.incarnation, segment(number, 1).name)
+                .await;
             assert!(get.as_ref().is_err_and(|error| !error.is_missing()), "{get:?}");
         }
         assert!(Repository::open(&fixture.config).await.is_err());
@@ -377,16 +403,25 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
     })
     .await;
     let file = segment(5, b'x');
-    fixture.repository
+    fixture
+        .repository
         .put_wal(&file, &fixture.source("n1"))
         .await
         .expect("put");
     let reader = Repository::open(&fixture.config).await.expect("opens");
-    let fetched = reader.get_wal(&fixture.incarnation, file.name).await.expect("comes out");
+    let fetched = reader
+        .get_wal(&fixture.incarnation, file.name)
+        .await
+        .expect("comes out");
     assert_eq!(fetched.header.hash, file.hash());
     // A restarted agent has a new data key, but still recognizes the same content.
-    let other = Repository::open_to_write(&fixture.config, None).await.expect("opens");
-    let other = other.with_wal_data_key(&fixture.incarnation).await.expect("has a key");
+    let other = Repository::open_to_write(&fixture.config, None)
+        .await
+        .expect("opens");
+    let other = other
+        .with_wal_data_key(&fixture.incarnation)
+        .await
+        .expect("has a key");
     assert_eq!(
         other.put_wal(&file, &fixture.source("n2")).await.expect("put"),
         PutOutcome::AlreadyStored
@@ -467,7 +502,9 @@ async fn full_disk_leaves_no_partial_object_and_recovers() {
         }
     }
     assert_eq!(stored, 2, "4 MiB hold the ballast and two segments of 1 MiB");
-    let archived = repository::inventory(&repository, &incarnation).await.expect("lists");
+    let archived = repository::inventory(&repository, &incarnation)
+        .await
+        .expect("lists");
     assert_eq!(archived.segments[&TimelineId(1)].len(), 2, "{archived:?}");
     let verified = repository::verify(&repository, &incarnation, None, None, |_, _| {}).await;
     assert_eq!(verified.expect("reads").findings, []);

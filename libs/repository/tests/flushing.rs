@@ -2,7 +2,7 @@
 //! before reporting success.
 
 use agent_core::pg::{SystemId, TimelineId};
-use repository::{IncarnationKey, Repository, RepositoryConfig, Segment, WalSource, WalFileContent, WalName};
+use repository::{IncarnationKey, Repository, RepositoryConfig, Segment, WalFileContent, WalName, WalSource};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

@@ -1,7 +1,9 @@
 //! Restores the block-level backups that release 0.3.0 wrote. `released/README.md` describes them.
 
 use agent_core::pg::SystemId;
-use repository::{IncarnationKey, Repository, RepositoryConfig, backups, owner, restore_into, restore_delta, verify};
+use repository::{
+    IncarnationKey, Repository, RepositoryConfig, backups, owner, restore_delta, restore_into, verify,
+};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;

@@ -11,7 +11,8 @@
 
 use agent_core::pg::{SystemId, TimelineId};
 use repository::{
-    Azure, Error, Gcs, IncarnationKey, Repository, RepositoryConfig, S3, WalSource, PutOutcome, WalFileContent, WalName,
+    Azure, Error, Gcs, IncarnationKey, PutOutcome, Repository, RepositoryConfig, S3, WalFileContent, WalName,
+    WalSource,
 };
 use scripted_store::ScriptedStore;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -157,7 +158,10 @@ async fn azure_satisfies_store_contract() {
     let Some(azurite) = Emulator::start("PGCTL_TEST_AZURITE", listen) else {
         return;
     };
-    python(CREATE_CONTAINER_SCRIPT, &[&azurite.url(), AZURITE.0, AZURITE.1, "pgctl"]);
+    python(
+        CREATE_CONTAINER_SCRIPT,
+        &[&azurite.url(), AZURITE.0, AZURITE.1, "pgctl"],
+    );
     let dir = tempfile::tempdir().expect("a folder");
     let key_file = dir.path().join("key");
     std::fs::write(&key_file, AZURITE.1).expect("writable");
@@ -224,13 +228,20 @@ async fn check_store_contract(config: RepositoryConfig, empty_location: Reposito
     );
     let refused = repository.put_wal(&second, &source).await;
     assert!(matches!(refused, Err(Error::Conflict { .. })), "{refused:?}");
-    let fetched = repository.get_wal(&incarnation, first.name).await.expect("comes out");
+    let fetched = repository
+        .get_wal(&incarnation, first.name)
+        .await
+        .expect("comes out");
     assert_eq!(fetched.header.hash, first.hash());
-    let missing = repository.get_wal(&incarnation, WalName::History(TimelineId(3))).await;
+    let missing = repository
+        .get_wal(&incarnation, WalName::History(TimelineId(3)))
+        .await;
     assert!(missing.is_err_and(|error| error.is_missing()));
     let incarnations = repository.incarnations("demo").await.expect("lists");
     assert_eq!(incarnations, std::slice::from_ref(&incarnation));
-    let archived = repository::inventory(&repository, &incarnation).await.expect("lists");
+    let archived = repository::inventory(&repository, &incarnation)
+        .await
+        .expect("lists");
     assert_eq!(archived.histories.len(), 1);
     let verified = repository::verify(&repository, &incarnation, None, None, |_, _| {})
         .await

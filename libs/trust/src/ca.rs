@@ -53,7 +53,12 @@ impl ClusterCa {
         ClusterCa::for_purpose(secret, "servers: ed25519", "pgctl cluster's servers", 1)
     }
 
-    fn for_purpose(secret: &Secret, purpose: &str, name: &str, path_length: u8) -> Result<ClusterCa, TrustError> {
+    fn for_purpose(
+        secret: &Secret,
+        purpose: &str,
+        name: &str,
+        path_length: u8,
+    ) -> Result<ClusterCa, TrustError> {
         let key = key_pair(secret.derive_key(purpose))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(name);

@@ -93,7 +93,7 @@ impl Caller {
         let granted_ms = now.map_or(0, |now| now.as_millis());
         vec![
             format!("{name}.{role}{DOMAIN}"),
-            format!("{granted_ms}{GRANTABLE}{DOMAIN}"),
+            format!("{granted_ms}{GRANTED_AT_LABEL}{DOMAIN}"),
         ]
     }
 
@@ -102,7 +102,12 @@ impl Caller {
         let not_before_ms = crate::not_before::unix_ms(certificate);
         let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
         let mut names = certificate.valid_dns_names();
-        let granted = |name: &str| name.strip_suffix(DOMAIN)?.strip_suffix(GRANTED_AT_LABEL)?.parse().ok();
+        let granted = |name: &str| {
+            name.strip_suffix(DOMAIN)?
+                .strip_suffix(GRANTED_AT_LABEL)?
+                .parse()
+                .ok()
+        };
         let granted_ms = names.find_map(granted).unwrap_or_default();
         let caller = certificate.valid_dns_names().find_map(Caller::from_name)?;
         Some(Caller {

@@ -22,7 +22,12 @@ pub(crate) struct UserCredential {
 ///
 /// # Errors
 /// The secret is unusable, `name` is invalid, or `role` cannot be granted.
-pub fn issue_credential(secret: &Path, name: &str, role: Role, until: SystemTime) -> Result<String, TrustError> {
+pub fn issue_credential(
+    secret: &Path,
+    name: &str,
+    role: Role,
+    until: SystemTime,
+) -> Result<String, TrustError> {
     if !is_credential_name(name) || !Role::GRANTABLE.contains(&role) {
         return Err(TrustError::Name(name.to_owned()));
     }
@@ -57,7 +62,8 @@ impl UserCredential {
             let invalid = |what: &str, error: &dyn std::fmt::Display| {
                 format!("could not read the {what} of the credential: {error}")
             };
-            let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| invalid("key", &error))?;
+            let key =
+                PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| invalid("key", &error))?;
             let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
             let mut certificates = certificates
                 .collect::<Result<Vec<_>, _>>()

@@ -8,23 +8,23 @@ mod ca;
 mod caller;
 mod connector;
 mod credentials;
-mod tls_acceptor;
 mod issue_credential;
 mod not_before;
 mod pem;
 mod secret;
 mod server_certificates;
 mod stream;
+mod tls_acceptor;
 mod trust;
 
 pub use caller::{Caller, Role};
 pub use connector::{Connector, Dial, SystemResolver};
-pub use credentials::{Credentials, PkiFiles, Principal, server_ca_pem, first_secret};
-pub use tls_acceptor::{OptionalTlsAcceptor, AcceptedStream};
-pub use issue_credential::{issue_credential, is_credential_name};
+pub use credentials::{Credentials, PkiFiles, Principal, first_secret, server_ca_pem};
+pub use issue_credential::{is_credential_name, issue_credential};
 pub use secret::Secret;
 pub use server_certificates::ServerCertificate;
 pub use stream::Stream;
+pub use tls_acceptor::{AcceptedStream, OptionalTlsAcceptor};
 pub use trust::{Trust, authentication_error};
 
 /// An invitation for this name can be used by any number of nodes until it expires.

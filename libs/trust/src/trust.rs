@@ -108,7 +108,11 @@ pub fn authentication_error(error: &(dyn Error + 'static)) -> Option<&'static st
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     let texts = causes.map(ToString::to_string);
     texts
-        .flat_map(|text| MESSAGES.into_iter().filter(move |(pattern, _)| text.contains(pattern)))
+        .flat_map(|text| {
+            MESSAGES
+                .into_iter()
+                .filter(move |(pattern, _)| text.contains(pattern))
+        })
         .map(|(_, meaning)| meaning)
         .next()
 }
@@ -132,7 +136,7 @@ async fn refuse(mut stream: TcpStream) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Secret, Principal};
+    use crate::{Principal, Secret};
     use tokio::net::TcpListener;
 
     fn with_secret(plaintext: bool) -> Trust {

@@ -296,7 +296,9 @@ impl Cluster {
     ///
     /// Like all network faults, fails unless the lab was created with `Lab::with_hosts`.
     pub fn isolate(&self, node: &str) -> Result<()> {
-        self.lab.network()?.cut(self.node(node).host().endpoint()?, NetworkEndpoint::Any)
+        self.lab
+            .network()?
+            .cut(self.node(node).host().endpoint()?, NetworkEndpoint::Any)
     }
 
     /// Disconnects a node from the other nodes. Clients can still reach it.
@@ -314,9 +316,10 @@ impl Cluster {
 
     /// Drops packets from `from` to `to`, but not in the other direction.
     pub fn cut_one_way(&self, from: &str, to: &str) -> Result<()> {
-        self.lab
-            .network()?
-            .cut_one_way(self.node(from).host().endpoint()?, self.node(to).host().endpoint()?)
+        self.lab.network()?.cut_one_way(
+            self.node(from).host().endpoint()?,
+            self.node(to).host().endpoint()?,
+        )
     }
 
     /// Drops all packets that `node` sends. It can still receive.

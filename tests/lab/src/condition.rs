@@ -35,7 +35,9 @@ where
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => last_error = error,
             Err(_) => {
-                return Err(last_error.context(format!("waited {deadline:?} until {what}; the last look hung")));
+                return Err(
+                    last_error.context(format!("waited {deadline:?} until {what}; the last look hung"))
+                );
             }
         }
         let pause = pause_after(started.elapsed());

@@ -219,7 +219,9 @@ mod tests {
             )
         };
         assert!(ensure_all_checked(&csv("UP,L7OK", "DOWN,L7STS")).is_ok());
-        assert!(ensure_all_checked(&(csv("UP,L7OK", "NOLB,L7OKC") + "primary,pgctl:hold,no check,,\n")).is_ok());
+        assert!(
+            ensure_all_checked(&(csv("UP,L7OK", "NOLB,L7OKC") + "primary,pgctl:hold,no check,,\n")).is_ok()
+        );
         assert!(ensure_all_checked(&csv("DOWN,L4CON", "DOWN,L7STS")).is_ok());
         assert!(ensure_all_checked(&csv("UP,L7OK", "UP 1/2,L7STS")).is_err());
         assert!(ensure_all_checked(&csv("UP,INI", "UP,INI")).is_err());
@@ -234,7 +236,8 @@ mod tests {
             postgres: address(6001),
             http: address(6002),
         };
-        let text = adapt_config(SHIPPED, &[backend], address(7001), address(7002), "/x/y.sock").expect("adapts");
+        let text =
+            adapt_config(SHIPPED, &[backend], address(7001), address(7002), "/x/y.sock").expect("adapts");
         assert_eq!(
             text.matches("server x1 127.0.0.1:6001 check port 6002").count(),
             2

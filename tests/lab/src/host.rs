@@ -16,7 +16,7 @@ use nix::unistd::Uid;
 
 use crate::children::{self, Lifetime};
 use crate::clock::Mono;
-use crate::network::{NetworkEndpoint, Network, SwitchPort};
+use crate::network::{Network, NetworkEndpoint, SwitchPort};
 use crate::os_user::OsUser;
 use crate::processes::{self, ProcessInfo};
 use crate::program::{Program, lock};

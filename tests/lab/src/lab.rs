@@ -66,7 +66,9 @@ impl Drop for Inner {
 fn unmount_below(dir: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-    let below: Vec<&str> = mount_points.filter(|mount_point| Path::new(mount_point).starts_with(dir)).collect();
+    let below: Vec<&str> = mount_points
+        .filter(|mount_point| Path::new(mount_point).starts_with(dir))
+        .collect();
     for mount_point in below.into_iter().rev() {
         // If this fails, the directory is left behind.
         let _ = Command::new("umount").args(["--lazy", mount_point]).status();

@@ -86,7 +86,9 @@ mod tests {
 
     #[test]
     fn never_returns_a_port_twice() {
-        let mut ports: Vec<u16> = (0..3 * PORTS_PER_BLOCK / 2).map(|_| free_port().expect("a port")).collect();
+        let mut ports: Vec<u16> = (0..3 * PORTS_PER_BLOCK / 2)
+            .map(|_| free_port().expect("a port"))
+            .collect();
         ports.sort_unstable();
         let before = ports.len();
         ports.dedup();

@@ -140,7 +140,11 @@ mod tests {
         let own_pid = std::process::id() as i32;
         let info = ProcessInfo::read(own_pid).expect("we exist");
         assert!(info.alive() && info.parent > 0);
-        assert!(in_namespace_of(own_pid).iter().any(|process| process.pid == own_pid));
+        assert!(
+            in_namespace_of(own_pid)
+                .iter()
+                .any(|process| process.pid == own_pid)
+        );
         let footprint = Footprint::read(own_pid).expect("our own memory is readable");
         assert!(footprint.rss_bytes > 0 && footprint.pss_bytes > 0);
     }

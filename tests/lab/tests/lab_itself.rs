@@ -28,7 +28,10 @@ async fn power_cut_kills_processes_and_keeps_acknowledged_rows() -> Result<()> {
         processes.len() > 5,
         "init, postmaster and its helpers: {processes:?}"
     );
-    let postmaster = node.host.postmaster_pid(&node.data_dir()).context("a postmaster")?;
+    let postmaster = node
+        .host
+        .postmaster_pid(&node.data_dir())
+        .context("a postmaster")?;
     assert_eq!(node.server.as_ref().and_then(Program::pid), Some(postmaster));
 
     let cut = node.host.power_off()?;
@@ -266,7 +269,11 @@ async fn packet_loss_and_rate_limit_apply_until_healed() -> Result<()> {
     let network = lab.network()?;
     let listener = std::net::UdpSocket::bind(("0.0.0.0", 0))?;
     listener.set_nonblocking(true)?;
-    let to = format!("/dev/udp/{}/{}", lab.client_address(), listener.local_addr()?.port());
+    let to = format!(
+        "/dev/udp/{}/{}",
+        lab.client_address(),
+        listener.local_addr()?.port()
+    );
     let received = |last: &str| -> Result<usize> {
         let script = format!("for i in $(seq {SENT}); do echo -n x > {to}; done");
         let bash = Path::new("/bin/bash");

@@ -1,6 +1,6 @@
 //! Handles one HTTP request.
 
-use crate::{Behavior, Operation, Inner};
+use crate::{Behavior, Inner, Operation};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -14,7 +14,10 @@ type HttpResponse = Response<Full<Bytes>>;
 /// A fixed modification time, in HTTP and ISO 8601 format. No test depends on it.
 const MODIFIED: (&str, &str) = ("Sat, 21 Nov 2026 00:00:00 GMT", "2026-11-21T00:00:00.000Z");
 
-pub(crate) async fn handle_request(inner: &Inner, request: Request<Incoming>) -> Result<HttpResponse, hyper::Error> {
+pub(crate) async fn handle_request(
+    inner: &Inner,
+    request: Request<Incoming>,
+) -> Result<HttpResponse, hyper::Error> {
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
     let path = percent_decode(head.uri.path().trim_start_matches('/'));
@@ -144,7 +147,10 @@ fn list(inner: &Inner, bucket: &str, prefix: &str, delimited: bool) -> HttpRespo
         }
     }
     for common_prefix in common_prefixes {
-        let _ = write!(document, "<CommonPrefixes><Prefix>{common_prefix}</Prefix></CommonPrefixes>");
+        let _ = write!(
+            document,
+            "<CommonPrefixes><Prefix>{common_prefix}</Prefix></CommonPrefixes>"
+        );
     }
     xml(document + "</ListBucketResult>")
 }

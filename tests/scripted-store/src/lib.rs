@@ -9,8 +9,8 @@
 
 mod handler;
 
-use handler::handle_request;
 use bytes::Bytes;
+use handler::handle_request;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;

@@ -192,7 +192,10 @@ async fn a_check_of_a_long_commented_file_is_accepted_and_recorded() {
     let mut check = by_ann(wire::CheckSettingsRequest {
         assignments: vec![assignment("postgres.hba", &hba)],
     });
-    let visitor = check.extensions_mut().get_mut::<ClientIdentity>().expect("a visitor");
+    let visitor = check
+        .extensions_mut()
+        .get_mut::<ClientIdentity>()
+        .expect("a visitor");
     visitor.caller.role = Role::Admin;
     let record = tokio::select! {
         result = client.check_settings(check) => panic!("{result:?}"),

@@ -46,7 +46,10 @@ async fn reports_members_holding_back_feature_level() {
     assert!(held_back[0].1.contains("no report"), "{held_back:?}");
 
     rig.consensus.change(|state| state.level = FEATURE_LEVEL);
-    assert_eq!(feature_level_status(&rig).await, (FEATURE_LEVEL, FEATURE_LEVEL, Vec::new()));
+    assert_eq!(
+        feature_level_status(&rig).await,
+        (FEATURE_LEVEL, FEATURE_LEVEL, Vec::new())
+    );
 }
 
 #[tokio::test]

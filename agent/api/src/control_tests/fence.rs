@@ -29,7 +29,10 @@ async fn fences_and_unfences_a_standby() {
         .iter()
         .find(|member| member.name == "n2")
         .expect("a member");
-    assert_eq!(member_status.fenced.as_ref().expect("fenced").reason, "memory errors");
+    assert_eq!(
+        member_status.fenced.as_ref().expect("fenced").reason,
+        "memory errors"
+    );
     let unfence = |id: &str| {
         Request::new(wire::UnfenceNodeRequest {
             request: id.to_owned(),
@@ -71,7 +74,10 @@ async fn confirm_off_requires_unreachable_primary() {
         .await
         .expect("its word is taken");
     let state = rig.consensus.state();
-    assert_eq!(state.holder_power_off_proof().expect("recorded").by, "an operator");
+    assert_eq!(
+        state.holder_power_off_proof().expect("recorded").by,
+        "an operator"
+    );
 }
 
 fn test_fence_request(name: &str, off: bool, even_primary: bool) -> Request<wire::TestFenceRequest> {
@@ -85,21 +91,37 @@ fn test_fence_request(name: &str, off: bool, even_primary: bool) -> Request<wire
 #[tokio::test]
 async fn fence_test_queries_peers_and_powers_off() {
     let rig = control_fixture();
-    let status_test = rig.service.test_fence(test_fence_request("n1", false, false)).await;
+    let status_test = rig
+        .service
+        .test_fence(test_fence_request("n1", false, false))
+        .await;
     let status_test = status_test.expect("to ask does no harm").into_inner();
-    let agents: Vec<&str> = status_test.results.iter().map(|result| result.by.as_str()).collect();
+    let agents: Vec<&str> = status_test
+        .results
+        .iter()
+        .map(|result| result.by.as_str())
+        .collect();
     assert_eq!(agents, ["n2", "n3"]);
     assert_eq!(status_test.results[0].power, "on");
     assert_eq!(status_test.results[1].error, "no route");
     assert_eq!(status_test.turned_off, None);
-    let unconfirmed = rig.service.test_fence(test_fence_request("n1", true, false)).await;
+    let unconfirmed = rig
+        .service
+        .test_fence(test_fence_request("n1", true, false))
+        .await;
     assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
     let power_off = rig.service.test_fence(test_fence_request("n1", true, true)).await;
     let power_off = power_off.expect("said").into_inner().turned_off.expect("done");
     assert_eq!((power_off.by.as_str(), power_off.power.as_str()), ("n2", "off"));
-    let no_peer = rig.service.test_fence(test_fence_request("n2", true, false)).await;
+    let no_peer = rig
+        .service
+        .test_fence(test_fence_request("n2", true, false))
+        .await;
     let no_peer = no_peer.expect("asked").into_inner();
-    assert_eq!(no_peer.turned_off, None, "n2 is the only one that reaches devices");
+    assert_eq!(
+        no_peer.turned_off, None,
+        "n2 is the only one that reaches devices"
+    );
 }
 
 #[tokio::test]

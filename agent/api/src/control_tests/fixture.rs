@@ -2,8 +2,8 @@
 
 use crate::RequestState;
 use crate::control::ControlService;
-use crate::switchover_progress::ProgressStream;
 use crate::errors;
+use crate::switchover_progress::ProgressStream;
 use agent_core::cluster::{
     Applied, Cause, ClusterState, Command, EpochRecord, Member, MemberKind, Promotion, ServerSettings,
     SyncRule,
@@ -16,7 +16,7 @@ use agent_core::view::{
     ClusterView, HolderReport, NodeReport, PgObservation, PrimaryView, Receiver, Server, StandbyView,
     VoterReport,
 };
-use agent_ports::{Consensus, DeviceTest, FenceDevices, Overview, ProposeError, LocalServerControl};
+use agent_ports::{Consensus, DeviceTest, FenceDevices, LocalServerControl, Overview, ProposeError};
 use futures::future::BoxFuture;
 use proto::control as wire;
 use proto::control::control_server::Control;

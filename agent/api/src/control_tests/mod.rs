@@ -3,9 +3,9 @@
 mod access;
 mod feature_level;
 mod fence;
+mod fixture;
 mod fuzz;
 mod switchover;
-mod fixture;
 
 use agent_core::cluster::{Command, Settings};
 use agent_core::time::WallTime;
@@ -89,7 +89,11 @@ async fn consensus_errors_map_to_status_codes() {
     fail(ProposeError::Unknown {
         detail: "test".to_owned(),
     });
-    assert_rejected(fixture.service.pause(pause()).await, Code::Unknown, "outcome-unknown");
+    assert_rejected(
+        fixture.service.pause(pause()).await,
+        Code::Unknown,
+        "outcome-unknown",
+    );
 }
 
 #[tokio::test]
@@ -106,7 +110,8 @@ async fn pause_resume_and_maintenance_report_changes() {
         until_unix_ms: 0,
     };
     assert!(
-        fixture.service
+        fixture
+            .service
             .pause(Request::new(pause))
             .await
             .expect("paused")
@@ -114,7 +119,8 @@ async fn pause_resume_and_maintenance_report_changes() {
             .changed
     );
     assert_eq!(
-        fixture.consensus
+        fixture
+            .consensus
             .state()
             .pause
             .as_ref()
@@ -122,7 +128,8 @@ async fn pause_resume_and_maintenance_report_changes() {
         Some("work".to_owned())
     );
     assert!(
-        fixture.service
+        fixture
+            .service
             .resume(resume("r1"))
             .await
             .expect("resumed")
@@ -130,7 +137,8 @@ async fn pause_resume_and_maintenance_report_changes() {
             .changed
     );
     assert!(
-        !fixture.service
+        !fixture
+            .service
             .resume(resume("r2"))
             .await
             .expect("resumed")
@@ -146,7 +154,8 @@ async fn pause_resume_and_maintenance_report_changes() {
         })
     };
     assert!(
-        fixture.service
+        fixture
+            .service
             .maintenance(maintenance("n2"))
             .await
             .expect("done")
@@ -208,7 +217,10 @@ async fn settings_changes_are_versioned_and_atomic() {
         assignment("timing.promise_ms", "100"),
     ];
     assert_rejected(
-        fixture.service.change_settings(change("c3", 1, partly_invalid)).await,
+        fixture
+            .service
+            .change_settings(change("c3", 1, partly_invalid))
+            .await,
         Code::InvalidArgument,
         "bad-settings",
     );
@@ -258,7 +270,8 @@ async fn validates_member_addition_and_removal() {
         })
     };
     assert_eq!(
-        fixture.service
+        fixture
+            .service
             .add_member(add("n5", "n5:7432"))
             .await
             .expect("added")
@@ -267,7 +280,8 @@ async fn validates_member_addition_and_removal() {
         5
     );
     assert_eq!(
-        fixture.service
+        fixture
+            .service
             .add_member(add("n5", "n5:7432"))
             .await
             .expect("the same again")
@@ -311,8 +325,13 @@ async fn validates_member_addition_and_removal() {
         Code::FailedPrecondition,
         "in-synchronous-set",
     );
-    fixture.service.remove_member(remove("n5")).await.expect("removed");
-    fixture.service
+    fixture
+        .service
+        .remove_member(remove("n5"))
+        .await
+        .expect("removed");
+    fixture
+        .service
         .remove_member(remove("n5"))
         .await
         .expect("the same again");
@@ -337,7 +356,8 @@ async fn events_stream_from_offset_and_follow() {
     note("zero");
     note("one");
     let events = |from, follow| {
-        fixture.service
+        fixture
+            .service
             .events(Request::new(wire::EventsRequest { from, follow }))
     };
     let reply: Vec<_> = events(1, false).await.expect("told").into_inner().collect().await;

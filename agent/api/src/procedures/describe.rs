@@ -16,9 +16,11 @@ pub(super) fn procedure(
 ) -> wire::Procedure {
     let status = state.procedure_status(record);
     let view = overview.view();
-    let node = status
-        .executor
-        .filter(|node| overview.report_age(*node).is_some_and(|age| age <= REPORT_MAX_AGE));
+    let node = status.executor.filter(|node| {
+        overview
+            .report_age(*node)
+            .is_some_and(|age| age <= REPORT_MAX_AGE)
+    });
     let report = node
         .and_then(|node| view.reports.get(&node))
         .map(|(_, report)| &**report);

@@ -6,7 +6,8 @@ mod restart_plan;
 use crate::validate_request::previous_result;
 use crate::{errors, visibility};
 use agent_core::cluster::{
-    ClusterState, Command, PROCEDURE_LEVEL, ProcedureCommand, ProcedureControl, ProcedureKind, ProcedureRecord,
+    ClusterState, Command, PROCEDURE_LEVEL, ProcedureCommand, ProcedureControl, ProcedureKind,
+    ProcedureRecord,
 };
 use agent_ports::connections::ClientIdentity;
 use agent_ports::grpc_error::request_id;

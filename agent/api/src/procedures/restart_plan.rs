@@ -33,11 +33,7 @@ pub(super) async fn plan(
             .find(|name| !members.iter().any(|member| member.name == **name))
         {
             let message = format!("{name:?} is not a data node");
-            return Err(errors::invalid(
-                "not-a-data-node",
-                message,
-                "Run \"pgctl list\".",
-            ));
+            return Err(errors::invalid("not-a-data-node", message, "Run \"pgctl list\"."));
         }
         let plan = plan_for(&members, request, waited);
         if plan.unconfirmed.is_empty() || waited >= SETTINGS_TIMEOUT {

@@ -3,7 +3,10 @@
 use crate::backup::backups::{BackupJob, now_ms};
 use crate::backup::incremental::{self, BackupScope};
 use agent_ports::{ArchiveStream, SourceFacts};
-use repository::{BackupIdentity, BackupWriter, BackupMetadata, Error, InterruptedBackup, IncarnationKey, Repository, BlockReuse};
+use repository::{
+    BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, Error, IncarnationKey, InterruptedBackup,
+    Repository,
+};
 use std::sync::PoisonError;
 
 pub(crate) struct StartedBackup {
@@ -87,14 +90,19 @@ impl BackupJob {
     }
 
     /// Returns the parent with its ancestors, oldest first. Empty for a full backup.
-    async fn parent_chain(&self, repositories: &[Repository], incarnation: &IncarnationKey) -> Result<Vec<BackupMetadata>, Error> {
+    async fn parent_chain(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+    ) -> Result<Vec<BackupMetadata>, Error> {
         let found = match self.extent {
             BackupScope::Full(None) => Ok(Vec::new()),
             BackupScope::Full(Some(why)) => Err(why.to_owned()),
             BackupScope::Incremental { chain_max } => {
                 let timeline = (self.archive.view)().timeline;
                 let history = self.archive.source.history_of(timeline);
-                incremental::find_parent_chain(repositories, incarnation, timeline, history, chain_max).await?
+                incremental::find_parent_chain(repositories, incarnation, timeline, history, chain_max)
+                    .await?
             }
         };
         Ok(found.unwrap_or_else(|why| {
@@ -103,7 +111,11 @@ impl BackupJob {
         }))
     }
 
-    async fn find_resumable(&self, repositories: &[Repository], incarnation: &IncarnationKey) -> Option<InterruptedBackup> {
+    async fn find_resumable(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+    ) -> Option<InterruptedBackup> {
         if !self.resume || !(self.archive.view)().packs_backups {
             return None;
         }

@@ -1,9 +1,11 @@
 //! Determines whether the WAL that a finished backup needs is archived, may still arrive, or never will.
 
-use crate::wal::timeline_check::{TimelineStatus, classify_segment};
 use crate::cluster_view::ArchiveView;
+use crate::wal::timeline_check::{TimelineStatus, classify_segment};
 use agent_core::time::WallTime;
-use repository::{BackupMetadata, Error, WalGap, Inventory, IncarnationKey, Repository, Segment, inventory, inventory_for};
+use repository::{
+    BackupMetadata, Error, IncarnationKey, Inventory, Repository, Segment, WalGap, inventory, inventory_for,
+};
 
 /// Nodes archive their oldest WAL first. So if later WAL has been archived for this long, no node has the missing
 /// segments.
@@ -71,10 +73,17 @@ pub(crate) async fn check_wal(
 }
 
 /// Returns why the backup's missing WAL will never be archived, or `None` while it still may be.
-fn permanent_loss_reason(entry: &BackupMetadata, wal: &Inventory, view: &ArchiveView, now: WallTime) -> Option<String> {
+fn permanent_loss_reason(
+    entry: &BackupMetadata,
+    wal: &Inventory,
+    view: &ArchiveView,
+    now: WallTime,
+) -> Option<String> {
     let gaps = entry.missing_wal(wal);
     let history = |timeline| wal.histories.get(&timeline).cloned();
-    if !gaps.is_empty() && classify_segment(entry.timeline, entry.stop, view, history) == TimelineStatus::Diverged {
+    if !gaps.is_empty()
+        && classify_segment(entry.timeline, entry.stop, view, history) == TimelineStatus::Diverged
+    {
         return Some(format!(
             "the cluster left timeline {} before {}, where the backup ends",
             entry.timeline, entry.stop
@@ -107,8 +116,8 @@ fn permanent_loss_reason(entry: &BackupMetadata, wal: &Inventory, view: &Archive
 
 #[cfg(test)]
 mod tests {
-    use crate::backup::incremental::tests::{MIB, entry};
     use super::*;
+    use crate::backup::incremental::tests::{MIB, entry};
     use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
     use repository::DiscardedWal;
     use std::collections::BTreeMap;
@@ -176,7 +185,11 @@ mod tests {
                 with_discarded(7, archived(&[(6, 0)])),
                 Some("discarded by n3"),
             ),
-            ("another one was given up", with_discarded(6, archived(&[(5, 0)])), None),
+            (
+                "another one was given up",
+                with_discarded(6, archived(&[(5, 0)])),
+                None,
+            ),
             ("what was given up cannot be read", damaged_record, None),
             ("the next one has just come", archived(&[(8, 31 * MINUTE)]), None),
             (

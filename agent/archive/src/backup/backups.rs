@@ -1,8 +1,8 @@
 //! Runs base backups, one at a time, and reports their progress.
 
 use crate::Archive;
-use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::backup_start::StartedBackup;
+use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::damaged_pages;
 use crate::backup::incremental::{self, BackupScope};
 use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
@@ -74,7 +74,9 @@ impl BackupTracker {
                 return Ok(progress.clone());
             }
             if progress.borrow().outcome.is_none() && progress.has_changed().is_ok() {
-                return Err(Busy { id: current_id.clone() });
+                return Err(Busy {
+                    id: current_id.clone(),
+                });
             }
         }
         *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) = None;
@@ -231,7 +233,10 @@ impl BackupJob {
         repositories: &[Repository],
         incarnation: &IncarnationKey,
     ) -> Result<Option<BackupMetadata>, String> {
-        let earlier_attempts = self.scheduled.as_ref().map(|claimed| claimed.earlier_attempts.clone());
+        let earlier_attempts = self
+            .scheduled
+            .as_ref()
+            .map(|claimed| claimed.earlier_attempts.clone());
         let mut earlier_attempts = earlier_attempts.unwrap_or_default();
         while !earlier_attempts.is_empty() {
             let found = finish_backup(repositories, incarnation, &earlier_attempts)

@@ -2,7 +2,8 @@
 
 use agent_core::pg::{TimelineHistory, TimelineId};
 use repository::{
-    BackupMetadata, Error, Inventory, IncarnationKey, Repository, backups, chain, inventory_for, deletion_due_times, unreliable,
+    BackupMetadata, Error, IncarnationKey, Inventory, Repository, backups, chain, deletion_due_times,
+    inventory_for, unreliable,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -190,8 +191,9 @@ pub(crate) mod tests {
         ];
         let expiring = BTreeMap::from([("going".to_owned(), 1)]);
         let eligible = |timeline| -> Vec<&str> {
-            let eligible =
-                |entry: &&BackupMetadata| can_be_parent(entry, &entries, &archived, &expiring, TimelineId(timeline));
+            let eligible = |entry: &&BackupMetadata| {
+                can_be_parent(entry, &entries, &archived, &expiring, TimelineId(timeline))
+            };
             entries
                 .iter()
                 .filter(eligible)
@@ -205,8 +207,17 @@ pub(crate) mod tests {
     #[test]
     fn scheduled_backup_is_incremental_only_if_configured_and_safe() {
         assert_eq!(scheduled_scope(1, false, false), BackupScope::Full(None));
-        assert_eq!(scheduled_scope(7, false, false), BackupScope::Incremental { chain_max: 7 });
-        assert!(matches!(scheduled_scope(7, true, false), BackupScope::Full(Some(_))));
-        assert!(matches!(scheduled_scope(7, false, true), BackupScope::Full(Some(_))));
+        assert_eq!(
+            scheduled_scope(7, false, false),
+            BackupScope::Incremental { chain_max: 7 }
+        );
+        assert!(matches!(
+            scheduled_scope(7, true, false),
+            BackupScope::Full(Some(_))
+        ));
+        assert!(matches!(
+            scheduled_scope(7, false, true),
+            BackupScope::Full(Some(_))
+        ));
     }
 }

@@ -1,7 +1,7 @@
 //! Chooses the repository, backup and recovery target of a restore drill.
 
 use agent_core::pg::Lsn;
-use repository::{BackupMetadata, Inventory, RestorePlan, RecoveryTarget, complete_backups, restore_plan};
+use repository::{BackupMetadata, Inventory, RecoveryTarget, RestorePlan, complete_backups, plan};
 use std::ops::RangeInclusive;
 
 /// Selects the backup and the recovery target of a drill.
@@ -51,7 +51,9 @@ pub(crate) fn choose(
     let chosen = complete.get(at).ok_or("there is no complete backup")?;
     // Plan to the backup's end first, because a later gap would reject a plan to the end of the archive.
     let immediate = planned(RecoveryTarget::Immediate, Some(&chosen.id))?;
-    let next = complete.get(at + 1).map(|next| archived.segment_number(next.stop));
+    let next = complete
+        .get(at + 1)
+        .map(|next| archived.segment_number(next.stop));
     let first = archived.segment_number(chosen.stop) + 1;
     let last = immediate.reach_at.1.min(next.unwrap_or(u64::MAX));
     if first > last {
@@ -63,8 +65,8 @@ pub(crate) fn choose(
 
 #[cfg(test)]
 mod tests {
-    use crate::backup::incremental::tests::{MIB, entry};
     use super::*;
+    use crate::backup::incremental::tests::{MIB, entry};
     use agent_core::pg::TimelineId;
     use std::collections::BTreeMap;
 
@@ -90,10 +92,11 @@ mod tests {
         let entries = [entry("first", 1, 2), entry("second", 1, 6), entry("newest", 1, 9)];
         let lowest = |range: RangeInclusive<u64>| *range.start();
         let highest = |range: RangeInclusive<u64>| *range.end();
-        let chosen = |entries: &[BackupMetadata], archived: &Inventory, random: fn(RangeInclusive<u64>) -> u64| {
-            let (plan, expected) = choose(entries, archived, DrillTarget::Older, random).expect("a plan");
-            (plan.backup, expected)
-        };
+        let chosen =
+            |entries: &[BackupMetadata], archived: &Inventory, random: fn(RangeInclusive<u64>) -> u64| {
+                let (plan, expected) = choose(entries, archived, DrillTarget::Older, random).expect("a plan");
+                (plan.backup, expected)
+            };
         let no_gap = inventory_with(&[2..=12]);
         let at = |name: &str, segment: u64| (name.to_owned(), Lsn(segment * MIB));
         assert_eq!(chosen(&entries, &no_gap, lowest), at("first", 3));

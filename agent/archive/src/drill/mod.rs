@@ -5,23 +5,24 @@ pub(super) mod drill_target;
 pub(super) mod temp_server;
 pub(super) mod temp_server_client;
 
-use super::drill::drill_target::{DrillTarget, choose, rotate_after};
 use super::restore::restore_in_place::free_bytes;
-use super::drill::temp_server::{self, PORT, TempServer};
-use super::drill::temp_server_client::{TempServerClient, wait_for_recovery};
 use super::{Archive, wal::command};
 use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
 use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
-use agent_core::units::{Size, HumanDuration};
+use agent_core::units::{HumanDuration, Size};
 use agent_ports::wall_time::stamp;
+use drill_target::{DrillTarget, choose, rotate_after};
 use repository::{
-    IncarnationKey, RecoverySetup, Repository, RecoveryTarget, backups, chain, inventory, restore_into, show_time, restored_sizes,
+    IncarnationKey, RecoverySetup, RecoveryTarget, Repository, backups, chain, inventory, restore_into,
+    restored_sizes, show_time,
 };
 use serde::Serialize;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use temp_server::{PORT, TempServer};
+use temp_server_client::{TempServerClient, wait_for_recovery};
 use tokio::sync::OwnedMutexGuard;
 
 /// The space that must remain free on the volume.
@@ -78,12 +79,16 @@ pub(super) async fn run_scheduled(
     id: &str,
     rotation: Vec<String>,
 ) -> Result<(String, Vec<DrilledBackup>), String> {
-    let newest = run(archive, id, DrillTarget::Newest, &rotation, |_| ()).await.into_result()?;
+    let newest = run(archive, id, DrillTarget::Newest, &rotation, |_| ())
+        .await
+        .into_result()?;
     // The disk may hold only one restore, so wait until the first is removed.
     drop(archive.drill_lock.lock().await);
     let same = [newest.repository.clone()];
     let id = format!("{id}-older");
-    let older = run(archive, &id, DrillTarget::Older, &same, |_| ()).await.into_result()?;
+    let older = run(archive, &id, DrillTarget::Older, &same, |_| ())
+        .await
+        .into_result()?;
     let description = format!("{}; {}", newest.summary(), older.summary());
     Ok((description, vec![newest.to_record(), older.to_record()]))
 }
@@ -267,9 +272,16 @@ async fn execute(
     let mappings = temp_server.tablespace_mappings(&restored_sizes(&parts).1)?;
     on_phase("restoring");
     let begun = Instant::now();
-    let restored = restore_into(&repository, entry, &temp_server.data(), &mappings, |_| (), |_| Ok(()))
-        .await
-        .map_err(to_message)?;
+    let restored = restore_into(
+        &repository,
+        entry,
+        &temp_server.data(),
+        &mappings,
+        |_| (),
+        |_| Ok(()),
+    )
+    .await
+    .map_err(to_message)?;
     (result.files, result.bytes) = (restored.files, restored.bytes);
     result.verified = verify(archive, &temp_server.data()).await?;
     result.restore_ms = elapsed_ms(begun);
@@ -331,7 +343,10 @@ fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String>
     };
     let free = free_bytes(dir)?;
     // Replayed WAL is recycled, so only a bounded amount is on disk at a time.
-    let wal = plan.segments.saturating_mul(archived.segment_bytes).min(RESERVED_BYTES);
+    let wal = plan
+        .segments
+        .saturating_mul(archived.segment_bytes)
+        .min(RESERVED_BYTES);
     let needed = bytes
         .saturating_add(bytes / 5)
         .saturating_add(wal)
@@ -423,7 +438,8 @@ async fn check_epoch(
 /// regardless of client activity.
 async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult) -> Result<(), String> {
     // Accept only a table, because a view of that name could run untrusted functions.
-    let table_exists = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
+    let table_exists =
+        "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
     if server.value(table_exists).await? == "1" {
         let canary = "SELECT (extract(epoch FROM max(at)) * 1000)::bigint FROM pgctl.pulse";
         result.canary_unix_ms = server.value(canary).await?.parse().ok();
@@ -446,8 +462,14 @@ fn settings(temp_server: &TempServer, target: &RecoveryTarget) -> Vec<(&'static 
         ("cluster_name", text("drill")),
         ("listen_addresses", String::new()),
         ("port", PORT.to_string()),
-        ("unix_socket_directories", temp_server.sockets().display().to_string()),
-        ("hba_file", temp_server.data().join(HBA_FILE).display().to_string()),
+        (
+            "unix_socket_directories",
+            temp_server.sockets().display().to_string(),
+        ),
+        (
+            "hba_file",
+            temp_server.data().join(HBA_FILE).display().to_string(),
+        ),
         ("ssl", text("off")),
         ("logging_collector", text("off")),
         ("log_destination", text("stderr")),

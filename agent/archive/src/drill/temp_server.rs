@@ -7,7 +7,7 @@ use crate::ArchiveConfig;
 use agent_core::pg::relevant_lines;
 use agent_core::redact;
 use agent_ports::BackupSource;
-use repository::{TablespaceMapping, TablespaceRemap, Tablespace};
+use repository::{Tablespace, TablespaceMapping, TablespaceRemap};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -74,11 +74,16 @@ impl TempServer {
     }
 
     /// Maps the tablespaces into the temporary directory.
-    pub(crate) fn tablespace_mappings(&self, tablespaces: &[Tablespace]) -> Result<Vec<TablespaceMapping>, String> {
+    pub(crate) fn tablespace_mappings(
+        &self,
+        tablespaces: &[Tablespace],
+    ) -> Result<Vec<TablespaceMapping>, String> {
         let dir = self.tablespaces();
         let remaps: Vec<TablespaceRemap> = tablespaces
             .iter()
-            .map(|tablespace| TablespaceRemap::new(&tablespace.location, &dir.join(tablespace.oid.to_string())))
+            .map(|tablespace| {
+                TablespaceRemap::new(&tablespace.location, &dir.join(tablespace.oid.to_string()))
+            })
             .collect();
         repository::map_tablespaces(tablespaces, &remaps)
     }

@@ -11,7 +11,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct TempServerClient(Client);
 
 impl TempServerClient {
-    pub(crate) async fn connect(temp_server: &TempServer, database: &str) -> Result<TempServerClient, String> {
+    pub(crate) async fn connect(
+        temp_server: &TempServer,
+        database: &str,
+    ) -> Result<TempServerClient, String> {
         let target = Target::socket(temp_server.sockets(), PORT, &temp_server.superuser)
             .with("dbname", database)
             .with("connect_timeout", QUERY_TIMEOUT.as_secs().to_string())

@@ -133,7 +133,10 @@ async fn check_free_space(archive: &Archive, parent_dir: &Path, database: &str) 
     command.args(["-AtX", "-c", "SELECT pg_database_size(current_database())"]);
     command.arg(format!("--dbname={}", conninfo(database)));
     let size = match temp_server::run_to_completion(command).await? {
-        Some((true, output)) => output.trim().parse::<u64>().map_err(|_| output.trim().to_owned())?,
+        Some((true, output)) => output
+            .trim()
+            .parse::<u64>()
+            .map_err(|_| output.trim().to_owned())?,
         Some((false, output)) => return Err(format!("psql: {}", output.trim())),
         None => {
             return Err("psql is not installed with the PostgreSQL binaries; retry with --jobs 1".to_owned());

@@ -126,7 +126,10 @@ async fn dump_all(
             server_version: facts.server_version,
             begun_ms: now_ms(),
             keep_until_ms: options.keep_until_ms,
-            ..Dump::new(&format!("{}-{sanitized}-{}", options.id, done.len()), &incarnation)
+            ..Dump::new(
+                &format!("{}-{sanitized}-{}", options.id, done.len()),
+                &incarnation,
+            )
         };
         let report_bytes = |bytes: u64| {
             let progress = DumpProgress {
@@ -140,7 +143,15 @@ async fn dump_all(
             let _ = sender.try_send(Ok(progress));
         };
         let dump = if options.jobs > 1 && !database.is_empty() {
-            directory_dump::dump_in_parallel(archive, &repositories, &incarnation, metadata, options.jobs, report_bytes).await
+            directory_dump::dump_in_parallel(
+                archive,
+                &repositories,
+                &incarnation,
+                metadata,
+                options.jobs,
+                report_bytes,
+            )
+            .await
         } else {
             dump_one(archive, &repositories, &incarnation, metadata, report_bytes).await
         };
@@ -196,7 +207,10 @@ async fn dump_one(
         .map_err(|error| error.to_string())?;
     let (mut buffer, mut bytes) = (vec![0; READ_BYTES], 0);
     loop {
-        let length = output.read(&mut buffer).await.map_err(|error| error.to_string())?;
+        let length = output
+            .read(&mut buffer)
+            .await
+            .map_err(|error| error.to_string())?;
         if length == 0 {
             break;
         }

@@ -4,10 +4,10 @@
 //! The restored server archives nothing meanwhile, because its WAL is not yet part of the cluster's history.
 
 use crate::Archive;
-use crate::repositories::{RepositorySet, OpenRepository};
+use crate::repositories::{OpenRepository, RepositorySet};
 use agent_core::cluster::{Command, RestoreCommand, RestorePhase};
 use agent_ports::wall_time::stamp;
-use agent_ports::{Consensus, ActiveRecoveryPlan};
+use agent_ports::{ActiveRecoveryPlan, Consensus};
 use futures::future::{BoxFuture, FutureExt, Shared};
 use repository::{Error, IncarnationKey, RecoveryPlan, Segment, WalFileContent, WalName};
 use std::collections::BTreeMap;
@@ -156,7 +156,8 @@ impl RecoveryWalSource {
     async fn validate(&self, active: &ActiveRecovery, name: WalName, content: Arc<Vec<u8>>) -> Outcome {
         if let WalName::Segment(segment) = name {
             let opened = plan_repository(&self.repository_set, active).await?;
-            active.plan
+            active
+                .plan
                 .validate_segment(&opened.plain, segment, &content, &self.data_dir)
                 .await?;
         }
@@ -166,7 +167,9 @@ impl RecoveryWalSource {
     /// Starts fetching the segments after `segment`, and drops all other prefetches.
     fn prefetch(&self, active: &Arc<ActiveRecovery>, segment: Segment) {
         let count = (MAX_PREFETCH_BYTES / active.plan.segment_bytes.max(1)).clamp(1, MAX_PREFETCH_SEGMENTS);
-        let next = active.plan.next_segments(segment, usize::try_from(count).unwrap_or(1));
+        let next = active
+            .plan
+            .next_segments(segment, usize::try_from(count).unwrap_or(1));
         let mut ahead = active.lock_ahead();
         ahead.retain(|known, _| next.iter().any(|next| next.to_string() == *known));
         for segment in next {
@@ -175,7 +178,9 @@ impl RecoveryWalSource {
                 continue;
             }
             let (repository_set, recovery) = (Arc::clone(&self.repository_set), Arc::clone(active));
-            let task = tokio::spawn(async move { fetch_by_plan(&repository_set, &recovery, WalName::Segment(segment)).await });
+            let task = tokio::spawn(async move {
+                fetch_by_plan(&repository_set, &recovery, WalName::Segment(segment)).await
+            });
             // If the task was aborted, the segment is fetched again on request.
             let pending = async move { task.await.unwrap_or(Ok(None)) }.boxed().shared();
             ahead.insert(key.clone(), pending.clone());
@@ -202,7 +207,8 @@ pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: A
         let running = state.restores.running.as_ref().filter(|running| {
             running.node == consensus.node_id() && running.phase == RestorePhase::Restoring
         });
-        let at_end = running.and_then(|running| Some((running, archive.recovering.last_segment(running.round)?)));
+        let at_end =
+            running.and_then(|running| Some((running, archive.recovering.last_segment(running.round)?)));
         let Some((running, last)) = at_end else {
             confirmations = 0;
             continue;
@@ -247,7 +253,10 @@ async fn fetch_by_plan(repository_set: &RepositorySet, active: &ActiveRecovery, 
 }
 
 /// Returns the repository that the restore was planned with.
-async fn plan_repository(repository_set: &RepositorySet, active: &ActiveRecovery) -> Result<OpenRepository, Arc<Error>> {
+async fn plan_repository(
+    repository_set: &RepositorySet,
+    active: &ActiveRecovery,
+) -> Result<OpenRepository, Arc<Error>> {
     let plan = &active.plan;
     let incarnation = IncarnationKey::from_parts(&plan.cluster, &plan.incarnation);
     let (usable, last_error) = repository_set.usable(&incarnation).await;

@@ -7,12 +7,13 @@ use agent_core::pg::{SystemId, TimelineId};
 use agent_core::units::Size;
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::stamp;
-use agent_ports::{Consensus, ActiveRecoveryPlan, PlannedRestore, ProposeError};
+use agent_ports::{ActiveRecoveryPlan, Consensus, PlannedRestore, ProposeError};
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
 use repository::{
-    BackupMetadata, RestoreEstimate, Inventory, IncarnationKey, TablespaceMapping, RestorePlan, RecoveryPlan, Repository, Tablespace, RecoveryTarget,
-    TimelineNote, RestoreRequest, backups, chain, first_commit_after, inventory, latest_drill_speed, plan_with_wal_search, required_space, show_time,
-    show_time_exactly, restored_sizes,
+    BackupMetadata, IncarnationKey, Inventory, RecoveryPlan, RecoveryTarget, Repository, RestoreEstimate,
+    RestorePlan, RestoreRequest, Tablespace, TablespaceMapping, TimelineNote, backups, chain,
+    first_commit_after, inventory, latest_drill_speed, plan_with_wal_search, required_space, restored_sizes,
+    show_time, show_time_exactly,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,7 +42,11 @@ impl Archive {
         for opened in usable {
             match plan_with(&opened.plain, &incarnation, major, target).await {
                 Ok(found) => {
-                    let mappings = found.tablespaces.iter().map(|tablespace| self.map_tablespace(tablespace)).collect();
+                    let mappings = found
+                        .tablespaces
+                        .iter()
+                        .map(|tablespace| self.map_tablespace(tablespace))
+                        .collect();
                     return Ok(InPlacePlan {
                         planned: found.planned,
                         target: found.target,
@@ -145,7 +150,12 @@ impl InPlacePlan {
                 Size(mapping.bytes)
             )
         });
-        self.planned.description.iter().cloned().chain(tablespace_lines).collect()
+        self.planned
+            .description
+            .iter()
+            .cloned()
+            .chain(tablespace_lines)
+            .collect()
     }
 }
 
@@ -181,7 +191,15 @@ async fn plan_with(
         backup: target.backup.as_deref(),
         timeline: target.timeline,
     };
-    let planned = plan_with_wal_search(repository, incarnation, &entries, &archived, &restore_request, |_| ()).await;
+    let planned = plan_with_wal_search(
+        repository,
+        incarnation,
+        &entries,
+        &archived,
+        &restore_request,
+        |_| (),
+    )
+    .await;
     let planned = planned.map_err(|error| error.to_string())?;
     let chain = chain(&entries, &planned.backup);
     let chain = chain.ok_or_else(|| format!("backup \"{}\" no longer exists", planned.backup))?;
@@ -197,7 +215,9 @@ async fn plan_with(
     let recovery_plan = RecoveryPlan::from_plan(&planned, repository, incarnation, &archived);
     // An unreadable drill result must not prevent the restore.
     let speed = latest_drill_speed(repository, incarnation).await.ok().flatten();
-    let total_bytes = tablespaces.iter().fold(bytes, |sum, tablespace| sum + tablespace.bytes);
+    let total_bytes = tablespaces
+        .iter()
+        .fold(bytes, |sum, tablespace| sum + tablespace.bytes);
     let estimate = RestoreEstimate::new(&planned, entry, total_bytes, &archived, speed.as_ref());
     let mut lines = [describe(&planned, entry, &archived), estimate.lines()].concat();
     lines.extend(repository::unreliable(&entries, &entry.id).map(|found| format!("WARNING   {found}")));
@@ -211,7 +231,8 @@ async fn plan_with(
             );
         }
         resolved.backup = Some(planned.backup.clone());
-        if archived.newest_timeline() != Some(planned.timeline) || archived.has_wal_outside(planned.timeline) {
+        if archived.newest_timeline() != Some(planned.timeline) || archived.has_wal_outside(planned.timeline)
+        {
             resolved.timeline = Some(planned.timeline);
         }
     }

@@ -4,11 +4,11 @@ use crate::Archive;
 use agent_core::cluster::RestoreTarget;
 use agent_core::decide::node::RestorableBackup;
 use agent_core::pg::SystemId;
-use agent_ports::{ActiveRecoveryPlan, TablespaceDirFactory, PlannedRestore, RestoreDestination, Restores};
+use agent_ports::{ActiveRecoveryPlan, PlannedRestore, RestoreDestination, Restores, TablespaceDirFactory};
 use futures::future::{BoxFuture, FutureExt};
 use repository::{
-    BackupMetadata, Destination, Error, IncarnationKey, TablespaceMapping, Repository, Seed, RestoreStats, backups, chain, inventory_for,
-    restore, unreliable,
+    BackupMetadata, Destination, Error, IncarnationKey, Repository, RestoreStats, Seed, TablespaceMapping,
+    backups, chain, inventory_for, restore, unreliable,
 };
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,11 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 impl Archive {
-    async fn newest_complete(&self, system_id: SystemId, major: u32) -> Result<Option<BackupMetadata>, String> {
+    async fn newest_complete(
+        &self,
+        system_id: SystemId,
+        major: u32,
+    ) -> Result<Option<BackupMetadata>, String> {
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
         let mut last_error = last_error.map(|error| error.to_string());
@@ -31,7 +35,12 @@ impl Archive {
         last_error.map_or(Ok(None), Err)
     }
 
-    async fn restore_backup(&self, system_id: SystemId, id: &str, target: RestoreDestination) -> Result<(), String> {
+    async fn restore_backup(
+        &self,
+        system_id: SystemId,
+        id: &str,
+        target: RestoreDestination,
+    ) -> Result<(), String> {
         let RestoreDestination {
             target_dir: into,
             create_tablespace_dir: place_tablespace,
@@ -125,7 +134,10 @@ fn clear_directory(directory: &std::path::Path) -> std::io::Result<()> {
     Ok(())
 }
 
-fn map_tablespaces(entry: &BackupMetadata, place_tablespace: &TablespaceDirFactory) -> Result<Vec<TablespaceMapping>, String> {
+fn map_tablespaces(
+    entry: &BackupMetadata,
+    place_tablespace: &TablespaceDirFactory,
+) -> Result<Vec<TablespaceMapping>, String> {
     let tablespaces = entry.tablespaces.iter();
     let placed = tablespaces.map(|tablespace| {
         Ok(TablespaceMapping {
@@ -146,7 +158,11 @@ fn can_seed_standby(entry: &BackupMetadata, entries: &[BackupMetadata], major: u
 }
 
 /// Returns the newest eligible backup that has all its WAL, preferring the cluster's current timeline history.
-async fn newest_complete_in(repository: &Repository, incarnation: &IncarnationKey, major: u32) -> Result<Option<BackupMetadata>, String> {
+async fn newest_complete_in(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    major: u32,
+) -> Result<Option<BackupMetadata>, String> {
     let entries = backups(repository, incarnation)
         .await
         .map_err(|error| error.to_string())?;
@@ -156,7 +172,9 @@ async fn newest_complete_in(repository: &Repository, incarnation: &IncarnationKe
         return Ok(None);
     };
     let failed = |error: repository::Error| error.to_string();
-    let mut archived = inventory_for(repository, incarnation, newest).await.map_err(failed)?;
+    let mut archived = inventory_for(repository, incarnation, newest)
+        .await
+        .map_err(failed)?;
     let timeline = archived.newest_timeline();
     candidates.sort_by_key(|entry| timeline.is_some_and(|newest| !entry.can_reach(&archived, newest)));
     for entry in candidates {
@@ -174,7 +192,11 @@ async fn newest_complete_in(repository: &Repository, incarnation: &IncarnationKe
 }
 
 impl Restores for Archive {
-    fn newest(&self, system_id: SystemId, major: u32) -> BoxFuture<'_, Result<Option<RestorableBackup>, String>> {
+    fn newest(
+        &self,
+        system_id: SystemId,
+        major: u32,
+    ) -> BoxFuture<'_, Result<Option<RestorableBackup>, String>> {
         async move {
             let newest = self.newest_complete(system_id, major).await?;
             Ok(newest.map(|entry| RestorableBackup {
@@ -188,7 +210,12 @@ impl Restores for Archive {
         .boxed()
     }
 
-    fn restore(&self, system_id: SystemId, id: String, target: RestoreDestination) -> BoxFuture<'_, Result<(), String>> {
+    fn restore(
+        &self,
+        system_id: SystemId,
+        id: String,
+        target: RestoreDestination,
+    ) -> BoxFuture<'_, Result<(), String>> {
         async move { self.restore_backup(system_id, &id, target).await }.boxed()
     }
 
@@ -212,8 +239,8 @@ impl Restores for Archive {
 
 #[cfg(test)]
 mod tests {
-    use crate::backup::incremental::tests::chain_from_summaries;
     use super::*;
+    use crate::backup::incremental::tests::chain_from_summaries;
 
     #[test]
     fn a_chain_from_wal_summaries_seeds_no_standby() {

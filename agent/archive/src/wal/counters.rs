@@ -35,7 +35,10 @@ pub(crate) struct ArchiveCounters {
 impl ArchiveCounters {
     pub(crate) fn record_archived(&mut self, name: WalName, stored: PutOutcome, now_ms: u64) {
         self.archived += 1;
-        self.already_archived += u64::from(matches!(stored, PutOutcome::AlreadyStored | PutOutcome::Superseded(_)));
+        self.already_archived += u64::from(matches!(
+            stored,
+            PutOutcome::AlreadyStored | PutOutcome::Superseded(_)
+        ));
         self.last_archived = Some((name.to_string(), now_ms));
     }
 
@@ -123,9 +126,9 @@ impl PushError {
     pub(crate) fn failing_repository(&self) -> Option<&str> {
         match self {
             // These errors concern only one file.
-            PushError::Repository(
-                Error::Conflict { .. } | Error::Refused { .. } | Error::Damaged { .. },
-            ) => None,
+            PushError::Repository(Error::Conflict { .. } | Error::Refused { .. } | Error::Damaged { .. }) => {
+                None
+            }
             PushError::Repository(error) => error.repository(),
             _ => None,
         }

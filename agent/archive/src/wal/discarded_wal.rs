@@ -7,8 +7,8 @@ use crate::Archive;
 use agent_core::cluster::{Command, JobCommand, JobKind};
 use agent_core::time::WallTime;
 use agent_ports::Consensus;
-use agent_ports::durable;
 use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::durable;
 use agent_ports::wall_time::stamp;
 use repository::{DiscardedWal, record_discarded_wal, still_missing};
 use std::path::{Path, PathBuf};
@@ -117,7 +117,10 @@ fn load(path: &Path) -> ListState {
         Checksummed::Damaged => None,
     };
     match names {
-        Some(names) => ListState { names, read_error: None },
+        Some(names) => ListState {
+            names,
+            read_error: None,
+        },
         None => match set_aside(path, DAMAGED_FILE) {
             Ok(()) => ListState::default(),
             Err(error) => read_error(error),
@@ -170,7 +173,12 @@ pub(crate) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
     }
 }
 
-async fn report_discards(archive: &Archive, consensus: &Arc<dyn Consensus>, count: u64, names: &[String]) -> bool {
+async fn report_discards(
+    archive: &Archive,
+    consensus: &Arc<dyn Consensus>,
+    count: u64,
+    names: &[String],
+) -> bool {
     let text = format!(
         "{}: discarded {count} unarchived WAL segments because wal_queue_max_bytes was exceeded; the last \
          was {}",
@@ -215,7 +223,11 @@ async fn report_damaged_list(
 
 /// Records the discarded segments in every repository that lacks them, requests a full backup, and removes them from
 /// the list.
-async fn record_in_repositories(archive: &Archive, consensus: &Arc<dyn Consensus>, names: Vec<String>) -> Result<(), String> {
+async fn record_in_repositories(
+    archive: &Archive,
+    consensus: &Arc<dyn Consensus>,
+    names: Vec<String>,
+) -> Result<(), String> {
     let (incarnation, repositories) = archive.all_repositories().await?;
     let mut missing = 0;
     for repository in &repositories {

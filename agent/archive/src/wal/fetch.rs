@@ -6,12 +6,12 @@
 //! Invariant: WAL past the point where the cluster left a timeline is never served.
 
 use crate::ArchiveConfig;
-use crate::wal::fetch_policy::{FetchPolicy, FetchAction, SERVE_TIMEOUT};
+use crate::cluster_view::ArchiveView;
+use crate::repositories::RepositorySet;
+use crate::wal::fetch_policy::{FetchAction, FetchPolicy, SERVE_TIMEOUT};
 use crate::wal::local_wal;
 use crate::wal::peers::Peers;
 use crate::wal::timeline_check::{TimelineStatus, classify_segment};
-use crate::repositories::RepositorySet;
-use crate::cluster_view::ArchiveView;
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_core::units::HumanDuration;
 use agent_ports::BackupSource;
@@ -175,7 +175,11 @@ impl Fetcher {
 
     /// Returns the history of the cluster's timeline, if it and the histories of all ancestors after `timeline` are
     /// available. Starts fetching any that are not.
-    fn complete_history_after(self: &Arc<Self>, timeline: TimelineId, view: &ArchiveView) -> Option<TimelineHistory> {
+    fn complete_history_after(
+        self: &Arc<Self>,
+        timeline: TimelineId,
+        view: &ArchiveView,
+    ) -> Option<TimelineHistory> {
         let history = self.available_history(view.timeline)?;
         let ancestors = history.switches.iter().map(|switch| switch.timeline);
         let missing = ancestors
@@ -416,7 +420,9 @@ impl Fetcher {
                     self.spawn_repairs(&needing_repair, repository, incarnation, name);
                     return (Some(content), None);
                 }
-                Some((repository, Err(error))) if error.is_missing() => needing_repair.push(repository.clone()),
+                Some((repository, Err(error))) if error.is_missing() => {
+                    needing_repair.push(repository.clone())
+                }
                 Some((repository, Err(error))) => {
                     tracing::warn!(file = %name, %error, "could not read WAL file; trying the next repository");
                     if matches!(error, Error::Damaged { .. }) {
@@ -433,12 +439,19 @@ impl Fetcher {
     }
 
     /// Repairs the segment in the background in the repositories where it is missing or damaged.
-    fn spawn_repairs(&self, needing_repair: &[Repository], source: &Repository, incarnation: &IncarnationKey, name: WalName) {
+    fn spawn_repairs(
+        &self,
+        needing_repair: &[Repository],
+        source: &Repository,
+        incarnation: &IncarnationKey,
+        name: WalName,
+    ) {
         let WalName::Segment(segment) = name else { return };
         for repository in needing_repair {
             let (repository, source, incarnation) = (repository.clone(), source.clone(), incarnation.clone());
             tokio::spawn(async move {
-                match repair_segment(&repository, &incarnation, std::slice::from_ref(&source), segment).await {
+                match repair_segment(&repository, &incarnation, std::slice::from_ref(&source), segment).await
+                {
                     Ok(true) => tracing::warn!(
                         %segment,
                         repository = repository.name(),

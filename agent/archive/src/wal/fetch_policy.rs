@@ -41,7 +41,9 @@ pub(crate) struct FetchPolicy {
 impl FetchPolicy {
     /// Records a request for `segment` in `epoch`, and returns the response.
     pub(crate) fn on_request(&mut self, segment: Segment, epoch: u64, now: Instant) -> FetchAction {
-        let interrupted = self.last.is_none_or(|last| now.duration_since(last) > STREAMING_GAP);
+        let interrupted = self
+            .last
+            .is_none_or(|last| now.duration_since(last) > STREAMING_GAP);
         if self.epoch != epoch || (interrupted && !self.is_catching_up(segment, now)) {
             *self = FetchPolicy {
                 epoch,
@@ -97,7 +99,10 @@ mod tests {
         assert_eq!(policy.on_request(segment(7), 3, at(1_100)), FetchAction::Prefetch);
         // The standby streamed for a while, and loses its stream again.
         assert_eq!(policy.on_request(segment(9), 3, at(60_000)), FetchAction::Stream);
-        assert_eq!(policy.on_request(segment(9), 3, at(61_100)), FetchAction::Prefetch);
+        assert_eq!(
+            policy.on_request(segment(9), 3, at(61_100)),
+            FetchAction::Prefetch
+        );
         // A failover resets the state.
         assert_eq!(policy.on_request(segment(9), 4, at(61_200)), FetchAction::Stream);
     }

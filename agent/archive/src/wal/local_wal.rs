@@ -20,7 +20,11 @@ pub(crate) fn history(data_dir: &Path, timeline: TimelineId) -> Option<(Timeline
 
 /// Reads a complete segment or a history file for another node, with its hash. Returns `None` unless the content is
 /// known to be valid.
-pub(crate) fn read_for_peer(data_dir: &Path, name: WalName, system_id: SystemId) -> Option<(Vec<u8>, String)> {
+pub(crate) fn read_for_peer(
+    data_dir: &Path,
+    name: WalName,
+    system_id: SystemId,
+) -> Option<(Vec<u8>, String)> {
     let content = match name {
         WalName::History(timeline) => history(data_dir, timeline)?.1,
         WalName::Segment(_) if is_complete(data_dir, name) => {

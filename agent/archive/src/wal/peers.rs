@@ -38,7 +38,12 @@ impl Peers {
     }
 
     /// Returns the file from the first peer that has it. `None` does not prove that no peer has it.
-    pub(crate) async fn fetch(&self, view: &ArchiveView, name: WalName, system_id: SystemId) -> Option<Vec<u8>> {
+    pub(crate) async fn fetch(
+        &self,
+        view: &ArchiveView,
+        name: WalName,
+        system_id: SystemId,
+    ) -> Option<Vec<u8>> {
         for peer in &view.peers {
             if self.is_backing_off(peer) {
                 continue;
@@ -123,7 +128,9 @@ impl Peers {
 
     fn is_backing_off(&self, peer: &str) -> bool {
         let failed_at = self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
-        failed_at.get(peer).is_some_and(|since| since.elapsed() < FAILURE_BACKOFF)
+        failed_at
+            .get(peer)
+            .is_some_and(|since| since.elapsed() < FAILURE_BACKOFF)
     }
 
     fn record_failure(&self, peer: &str, why: &str) {

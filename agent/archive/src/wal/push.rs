@@ -2,18 +2,19 @@
 //! archived.
 
 use crate::ArchiveConfig;
-use crate::wal::counters::{PushError, ArchiveCounters};
-use crate::wal::discarded_wal::DiscardList;
-use crate::wal::timeline_check::{TimelineStatus, classify_segment};
-use crate::wal::ready_queue::{Backlog, ready_files};
-use crate::repositories::RepositorySet;
 use crate::cluster_view::ArchiveView;
+use crate::repositories::RepositorySet;
+use crate::wal::counters::{ArchiveCounters, PushError};
+use crate::wal::discarded_wal::DiscardList;
+use crate::wal::ready_queue::{Backlog, ready_files};
+use crate::wal::timeline_check::{TimelineStatus, classify_segment};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::BackupSource;
 use agent_ports::wall_time::{now, stamp};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use repository::{
-    WalDamage, Error, WalFault, IncarnationKey, Repository, WalSource, PutOutcome, WalFileContent, WalName, show_time,
+    Error, IncarnationKey, PutOutcome, Repository, WalDamage, WalFault, WalFileContent, WalName, WalSource,
+    show_time,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -290,7 +291,9 @@ impl Pusher {
     }
 
     fn lock_partly_archived(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.partly_archived.lock().unwrap_or_else(PoisonError::into_inner)
+        self.partly_archived
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn take_or_begin(self: &Arc<Self>, name: WalName) -> PendingPush {
@@ -298,7 +301,9 @@ impl Pusher {
         let known = self.lock_ahead().remove(&name.to_string());
         match known {
             // An earlier failure is not reused; the push is retried.
-            Some(ahead) if ahead.fingerprint == fingerprint && !matches!(ahead.pending.peek(), Some(Err(_))) => {
+            Some(ahead)
+                if ahead.fingerprint == fingerprint && !matches!(ahead.pending.peek(), Some(Err(_))) =>
+            {
                 ahead.pending
             }
             _ => self.begin(name),

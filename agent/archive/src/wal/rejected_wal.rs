@@ -5,13 +5,19 @@
 use crate::wal::counters::PushError;
 use crate::wal::push::{Pusher, wall_clock};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory};
-use repository::{Error, IncarnationKey, Repository, WalSource, PutOutcome, WalFileContent, WalName, has_pages_of};
+use repository::{
+    Error, IncarnationKey, PutOutcome, Repository, WalFileContent, WalName, WalSource, has_pages_of,
+};
 use std::io::Read;
 use std::path::Path;
 
 impl Pusher {
     /// Succeeds if the server may recycle the file. Otherwise returns `rejection` or the error of a repository.
-    pub(crate) async fn resolve_rejected(&self, name: WalName, rejection: &str) -> Result<PutOutcome, PushError> {
+    pub(crate) async fn resolve_rejected(
+        &self,
+        name: WalName,
+        rejection: &str,
+    ) -> Result<PutOutcome, PushError> {
         let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
         let segment_bytes = self.source.segment_bytes().ok_or(PushError::NoIdentity)?;
         let view = (self.view)();

@@ -1,9 +1,9 @@
 //! Serves `pgctl-wal` on a Unix socket. Each connection carries a one-line request and a one-line reply, followed by
 //! the content if a file is returned.
 
+use crate::restore::recovery_wal::RecoveryWalSource;
 use crate::wal::fetch::{FetchError, Fetcher};
 use crate::wal::push::Pusher;
-use crate::restore::recovery_wal::RecoveryWalSource;
 use repository::WalName;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

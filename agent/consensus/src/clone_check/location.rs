@@ -1,8 +1,8 @@
 //! The record of where a state directory was last used.
 
 use crate::store::{self, OpenError};
-use agent_ports::durable;
 use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::durable;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::os::unix::fs::MetadataExt;

@@ -16,7 +16,7 @@ use crate::startup::RpcContext;
 use crate::store::{self, OpenError};
 use agent_core::cluster::{ClusterState, Command};
 use agent_core::ids::NodeId;
-use assess::{IdentityClaim, Conflict, Replies, Verdict};
+use assess::{Conflict, IdentityClaim, Replies, Verdict};
 use location::{Location, Start};
 use proto::peer;
 use std::collections::BTreeSet;
@@ -79,7 +79,13 @@ pub(crate) async fn verify(
     let previous = Location::load(directory)?;
     let start = current.start_after(previous.as_ref());
     if let Some(identity) = context.identity_store.get().filter(|_| start != Start::Restart) {
-        let mut claim = claim(context, &identity, state, last_index, incarnation.saturating_sub(1));
+        let mut claim = claim(
+            context,
+            &identity,
+            state,
+            last_index,
+            incarnation.saturating_sub(1),
+        );
         claim.addresses.extend(match &previous {
             Some(previous) => Some(previous.peer.clone()),
             None => state.members.get(&identity.node_id).map(|it| it.peer.clone()),
@@ -139,14 +145,25 @@ pub(crate) async fn watch(context: &RpcContext, node: &Node, incarnation: u64) -
         let state = node.view.state();
         // The log can grow during the survey, so its length proves nothing here.
         let claim = claim(context, &node.identity, &state, u64::MAX, incarnation);
-        let replies = query_agents(context, &claim, &member_addresses(context, &node.identity, &state)).await;
+        let replies = query_agents(
+            context,
+            &claim,
+            &member_addresses(context, &node.identity, &state),
+        )
+        .await;
         if let Some(conflict) = claim.conflict(&replies) {
             return refuse(context, &claim, &replies, &conflict).await;
         }
     }
 }
 
-fn claim(context: &RpcContext, identity: &Identity, state: &ClusterState, last_index: u64, incarnation: u64) -> IdentityClaim {
+fn claim(
+    context: &RpcContext,
+    identity: &Identity,
+    state: &ClusterState,
+    last_index: u64,
+    incarnation: u64,
+) -> IdentityClaim {
     IdentityClaim {
         cluster_id: identity.cluster_id.clone(),
         node_id: identity.node_id.0,
@@ -202,7 +219,12 @@ async fn hello_all(context: &RpcContext, addresses: &BTreeSet<String>) -> Replie
 }
 
 /// Marks the state directory and records a cluster event.
-async fn refuse(context: &RpcContext, claim: &IdentityClaim, replies: &Replies, conflict: &Conflict) -> CloneError {
+async fn refuse(
+    context: &RpcContext,
+    claim: &IdentityClaim,
+    replies: &Replies,
+    conflict: &Conflict,
+) -> CloneError {
     let reason = conflict.to_string();
     let marker = context.config.state_dir.join(MARKER_FILE);
     if let Err(error) = agent_ports::durable::replace(&marker, reason.as_bytes()) {
@@ -224,7 +246,12 @@ async fn refuse(context: &RpcContext, claim: &IdentityClaim, replies: &Replies, 
 }
 
 /// Offers the event to each agent that replied. Only the Raft leader accepts it.
-async fn record_event(context: &RpcContext, claim: &IdentityClaim, replies: &Replies, event: Command) -> bool {
+async fn record_event(
+    context: &RpcContext,
+    claim: &IdentityClaim,
+    replies: &Replies,
+    event: Command,
+) -> bool {
     let change = Change::Propose(Box::new(event)).to_message();
     let agents = replies
         .iter()
@@ -241,9 +268,11 @@ async fn record_event(context: &RpcContext, claim: &IdentityClaim, replies: &Rep
             deadline_ms: u64::try_from(EVENT_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
             change: Some(change.clone()),
         };
-        let forward = context.channels.call(address, EVENT_TIMEOUT, |mut peer| async move {
-            peer.forward(request).await
-        });
+        let forward = context
+            .channels
+            .call(address, EVENT_TIMEOUT, |mut peer| async move {
+                peer.forward(request).await
+            });
         if let Ok(Some(peer::forward_reply::Outcome::Applied(_))) = forward.await.map(|reply| reply.outcome) {
             return true;
         }

@@ -1,9 +1,9 @@
 //! The in-memory content of the Raft log, and its conversion from and to the records of the log file.
 
-use super::frame::{self, FrameRead, BadHeader, HEADER_LEN};
+use super::frame::{self, BadHeader, FrameRead, HEADER_LEN};
 use super::{LOG_FILE, OpenError};
-use crate::version_check::TooOld;
 use crate::types::{Entry, LogId, Vote};
+use crate::version_check::TooOld;
 use crate::wire::{self, WireError};
 use prost::Message;
 use proto::peer::{self, record};
@@ -88,13 +88,15 @@ impl LogContent {
                     let batch =
                         peer::Batch::decode(contents).map_err(|error| damaged(offset, &error.to_string()))?;
                     for record in batch.records {
-                        content.apply_record(record).map_err(|record_error| match record_error {
-                            RecordError::Damaged(why) => damaged(offset, &why),
-                            RecordError::TooOld(what) => OpenError::TooOld {
-                                path: path.to_owned(),
-                                what,
-                            },
-                        })?;
+                        content
+                            .apply_record(record)
+                            .map_err(|record_error| match record_error {
+                                RecordError::Damaged(why) => damaged(offset, &why),
+                                RecordError::TooOld(what) => OpenError::TooOld {
+                                    path: path.to_owned(),
+                                    what,
+                                },
+                            })?;
                     }
                     offset = next;
                 }
@@ -131,7 +133,9 @@ impl LogContent {
                     return Err(RecordError::Damaged(why));
                 }
             }
-            record::Record::Entry(entry) => self.put(wire::decode_entry(entry)?).map_err(RecordError::Damaged)?,
+            record::Record::Entry(entry) => self
+                .put(wire::decode_entry(entry)?)
+                .map_err(RecordError::Damaged)?,
         }
         Ok(())
     }

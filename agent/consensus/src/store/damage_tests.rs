@@ -113,7 +113,8 @@ fn put(content: &mut LogContent, index: u64, payload: Payload) -> peer::Record {
 
 fn has_recovery_hint(error: &OpenError, path: &str) -> bool {
     let message = error.to_string();
-    let has_hint = message.contains(RECOVERY) || matches!(error, OpenError::Newer { .. } | OpenError::TooOld { .. });
+    let has_hint =
+        message.contains(RECOVERY) || matches!(error, OpenError::Newer { .. } | OpenError::TooOld { .. });
     message.contains(path) && has_hint
 }
 

@@ -190,7 +190,11 @@ mod tests {
                 }
                 let mut torn = bytes.clone();
                 torn[from..to].fill(0);
-                assert_eq!(count_frames(&torn), (1, FrameRead::Torn), "zeros from {from} to {to}");
+                assert_eq!(
+                    count_frames(&torn),
+                    (1, FrameRead::Torn),
+                    "zeros from {from} to {to}"
+                );
             }
         }
     }

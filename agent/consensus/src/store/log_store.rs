@@ -4,7 +4,7 @@ use super::content::{self, LogContent};
 use super::directory::Directory;
 use super::worker::{DiskHealth, DiskJobs, DiskWorker, Task, lock};
 use super::{LOG_FILE, OpenError, SNAPSHOT_FILE, frame, snapshot_file};
-use crate::types::{Entry, PgctlRaftTypes, LogId, Snapshot, Vote};
+use crate::types::{Entry, LogId, PgctlRaftTypes, Snapshot, Vote};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use std::fmt::Debug;
 use std::io;
@@ -29,7 +29,10 @@ impl LogStore {
         mut directory: Box<dyn Directory>,
         may_create: bool,
     ) -> Result<(LogStore, DiskWorker, Option<Snapshot>), OpenError> {
-        let (log, snapshots) = (directory.display_path(LOG_FILE), directory.display_path(SNAPSHOT_FILE));
+        let (log, snapshots) = (
+            directory.display_path(LOG_FILE),
+            directory.display_path(SNAPSHOT_FILE),
+        );
         let failed = |what, path: &str| {
             let path = path.to_owned();
             move |source| OpenError::Io { what, path, source }

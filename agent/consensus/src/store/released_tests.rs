@@ -98,7 +98,8 @@ fn check_log(release: &str) {
                 .map(|check| check.split_once(':').expect("an id").0.to_owned())
                 .collect()
         };
-        let released: Vec<String> = serde_json::from_value(expected["proof"].clone()).expect("a list of checks");
+        let released: Vec<String> =
+            serde_json::from_value(expected["proof"].clone()).expect("a list of checks");
         assert_eq!(ids(&released), ids(&record.proof));
     }
 }

@@ -1,6 +1,6 @@
 //! The format of the snapshot file. A node keeps only one snapshot.
 
-use super::frame::{self, FrameRead, BadHeader, HEADER_LEN};
+use super::frame::{self, BadHeader, FrameRead, HEADER_LEN};
 use super::{OpenError, SNAPSHOT_FILE};
 use crate::types::Snapshot;
 use crate::wire;

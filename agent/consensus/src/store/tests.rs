@@ -479,7 +479,10 @@ async fn any_failed_call_stops_store_without_losing_acknowledged_data() {
             memory.0.lock().expect("no panic").fail_at = Some((fail_at, kind));
             let (acknowledged, failed) = run_until_failure(&memory).await;
             assert!(failed, "call {fail_at}");
-            for after in [memory.after_a_crash(), MemoryDirectory::after_process_kill(&memory)] {
+            for after in [
+                memory.after_a_crash(),
+                MemoryDirectory::after_process_kill(&memory),
+            ] {
                 let (store, ..) = LogStore::open(Box::new(after), true)
                     .unwrap_or_else(|error| panic!("call {fail_at}: {error}"));
                 let found = store.content();

@@ -23,11 +23,17 @@ pub struct Job(pub(super) Task);
 
 pub(super) enum Task {
     /// Append these records.
-    Write { records: Vec<peer::Record>, done: Completion },
+    Write {
+        records: Vec<peer::Record>,
+        done: Completion,
+    },
     /// Rewrite the log file from the log in memory, which is shorter after a purge.
     Compact { done: Completion },
     /// Store this snapshot in place of an older one.
-    Snapshot { snapshot: Box<Snapshot>, done: Completion },
+    Snapshot {
+        snapshot: Box<Snapshot>,
+        done: Completion,
+    },
     /// Close the files and unlock the directory.
     Close { done: Completion },
 }

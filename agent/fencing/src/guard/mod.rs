@@ -6,13 +6,13 @@
 //!
 //! Invariant: from being armed until the fence, the guard accesses no disk and waits for no other process.
 
-mod supervisor;
 mod process;
+mod supervisor;
 mod wire;
 
+pub use process::{Freezer, GuardError, GuardHooks, run};
 pub use supervisor::{Guard, GuardProgram, receive, send};
-pub use process::{GuardHooks, Freezer, GuardError, run};
-pub use wire::{Frame, FRAME_LEN};
+pub use wire::{FRAME_LEN, Frame};
 
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::fs::File;

@@ -1,6 +1,6 @@
 //! The guard process: one thread that waits for the deadline and for agents, and one that writes the log.
 
-use super::wire::{Frame, FRAME_LEN};
+use super::wire::{FRAME_LEN, Frame};
 use super::{SocketPath, listen};
 use crate::Kill;
 use agent_core::ids::Epoch;
@@ -145,13 +145,18 @@ impl Guard<'_> {
     fn run_once(&mut self) -> bool {
         self.freeze_if_due();
         let due = self.watch.kill_due((self.hooks.now)());
-        let pausing = self.failed_kill.is_some_and(|(since, pause)| since.elapsed() < pause);
+        let pausing = self
+            .failed_kill
+            .is_some_and(|(since, pause)| since.elapsed() < pause);
         if let Some(epoch) = due.filter(|_| !pausing) {
             self.kill_server(epoch);
         }
         let is_idle = self.agents.is_empty() && self.watch.armed().is_none();
         self.idle_since = is_idle.then(|| self.idle_since.unwrap_or_else(Instant::now));
-        if self.idle_since.is_some_and(|since| since.elapsed() >= IDLE_TIMEOUT) {
+        if self
+            .idle_since
+            .is_some_and(|since| since.elapsed() >= IDLE_TIMEOUT)
+        {
             return false;
         }
         let wait = match (self.watch.time_until_action((self.hooks.now)()), self.failed_kill) {

@@ -1,6 +1,6 @@
 //! The agent's side of the guard: a thread that keeps a responsive guard process running.
 
-use super::wire::{Frame, FRAME_LEN};
+use super::wire::{FRAME_LEN, Frame};
 use super::{SocketPath, connect};
 use agent_core::units::HumanDuration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -85,7 +85,8 @@ impl Guard {
         match connection.socket {
             Some(_) => None,
             None => Some(
-                connection.last_error
+                connection
+                    .last_error
                     .clone()
                     .unwrap_or_else(|| "guard process is starting".to_owned()),
             ),

@@ -4,9 +4,9 @@ use super::countdown::Countdown;
 use super::error::KernelLeaseError;
 use super::message::{self, FAMILY_HEADER, Messages, attribute};
 use super::netfilter as nf;
-use super::table_id::TableId;
 use super::ruleset::{COMMENT, TimerSlot, comment_text};
 use super::socket::Netlink;
+use super::table_id::TableId;
 use agent_core::time::ClockReading;
 use nix::errno::Errno;
 use std::time::Duration;
@@ -89,7 +89,10 @@ impl PacketFilter {
 
     /// Creates a table that other processes may change too, as on kernels before 6.9.
     #[cfg(test)]
-    pub(super) fn attach_unprotected(table_id: TableId, clock: Clock) -> Result<PacketFilter, KernelLeaseError> {
+    pub(super) fn attach_unprotected(
+        table_id: TableId,
+        clock: Clock,
+    ) -> Result<PacketFilter, KernelLeaseError> {
         let mut filter = PacketFilter::new(table_id, clock)?;
         filter.table_flags = 0;
         filter.create_table(false)?;
@@ -353,5 +356,7 @@ fn parse_active_timer(attributes: &[u8]) -> Option<TimerSlot> {
     let verdict =
         attribute(element, nf::NFTA_SET_ELEM_DATA).and_then(|data| attribute(data, nf::NFTA_DATA_VERDICT))?;
     let chain = attribute(verdict, nf::NFTA_VERDICT_CHAIN).and_then(message::text)?;
-    [TimerSlot::A, TimerSlot::B].into_iter().find(|slot| slot.chain() == chain)
+    [TimerSlot::A, TimerSlot::B]
+        .into_iter()
+        .find(|slot| slot.chain() == chain)
 }

@@ -62,9 +62,21 @@ impl Messages {
         self.restart();
         let subsystem = libc::NFNL_SUBSYS_NFTABLES as u16;
         let batch_family = libc::AF_UNSPEC as u8;
-        self.append_message(libc::NFNL_MSG_BATCH_BEGIN as u16, 0, batch_family, subsystem, |_| {});
+        self.append_message(
+            libc::NFNL_MSG_BATCH_BEGIN as u16,
+            0,
+            batch_family,
+            subsystem,
+            |_| {},
+        );
         fill(self);
-        self.append_message(libc::NFNL_MSG_BATCH_END as u16, 0, batch_family, subsystem, |_| {});
+        self.append_message(
+            libc::NFNL_MSG_BATCH_END as u16,
+            0,
+            batch_family,
+            subsystem,
+            |_| {},
+        );
     }
 
     /// Adds one change to a batch, and requests an acknowledgment for it.
@@ -79,7 +91,14 @@ impl Messages {
         self.confirmations = 0;
     }
 
-    fn append_message(&mut self, kind: u16, flags: u16, family: u8, resource: u16, fill: impl FnOnce(&mut Messages)) {
+    fn append_message(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        family: u8,
+        resource: u16,
+        fill: impl FnOnce(&mut Messages),
+    ) {
         let start = self.bytes.len();
         self.confirmations += usize::from(flags & libc::NLM_F_ACK as u16 != 0);
         self.bytes.extend([0; 4]);

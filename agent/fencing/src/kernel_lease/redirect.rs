@@ -9,9 +9,9 @@
 use super::expression::{Expressions, Port};
 use super::message::Messages;
 use super::netfilter::{self as nf, message};
-use super::table_id::state_dir_digest;
 use super::saved_copies::reset_rules;
 use super::socket::Netlink;
+use super::table_id::state_dir_digest;
 use nix::errno::Errno;
 use std::net::SocketAddr;
 use std::path::Path;

@@ -31,8 +31,8 @@ use super::countdown::Countdown;
 use super::expression::{Expressions, Port, jump_to};
 use super::message::Messages;
 use super::netfilter::{self as nf, message};
-use super::table_id::TableId;
 use super::saved_copies::reset_rules;
+use super::table_id::TableId;
 
 /// Identifies the table's owner and layout. A table with another layout is replaced, which disconnects the clients of a
 /// running server. Increment the number only for a change that makes an existing table unusable.
@@ -91,7 +91,9 @@ impl TableId {
             self.add_set(m, id, slot.set_name(), libc::NFT_SET_TIMEOUT as u32, false);
             self.add_chain(m, slot.chain(), None);
             for port in [Port::Destination, Port::Source] {
-                self.rule(m, slot.chain(), None, |e| e.port_in(port, slot.set_name()).accept());
+                self.rule(m, slot.chain(), None, |e| {
+                    e.port_in(port, slot.set_name()).accept()
+                });
             }
         }
         let (requests, replies) = (Port::Destination, Port::Source);
@@ -269,7 +271,13 @@ impl TableId {
         });
     }
 
-    fn rule(&self, m: &mut Messages, chain: &str, rule_comment: Option<&str>, fill: impl FnOnce(&mut Expressions)) {
+    fn rule(
+        &self,
+        m: &mut Messages,
+        chain: &str,
+        rule_comment: Option<&str>,
+        fill: impl FnOnce(&mut Expressions),
+    ) {
         self.rule_with(m, libc::NLM_F_APPEND, chain, rule_comment, fill);
     }
 

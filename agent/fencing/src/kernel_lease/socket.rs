@@ -37,7 +37,11 @@ impl Netlink {
     /// # Errors
     /// Returns the kernel's first error, in which case none of a batch was applied. Returns `EBADMSG` if
     /// acknowledgments are missing.
-    pub(super) fn request(&mut self, messages: &Messages, mut on_reply: impl FnMut(&KernelReply)) -> Result<(), Errno> {
+    pub(super) fn request(
+        &mut self,
+        messages: &Messages,
+        mut on_reply: impl FnMut(&KernelReply),
+    ) -> Result<(), Errno> {
         let fd = self.socket.as_raw_fd();
         let sent = send(fd, messages.bytes(), MsgFlags::empty())?;
         let mut confirmed = 0;

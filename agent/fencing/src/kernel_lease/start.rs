@@ -2,8 +2,8 @@
 
 use super::error::KernelLeaseError;
 use super::filter::{Clock, PacketFilter};
-use super::worker::KernelLease;
 use super::table_id::TableId;
+use super::worker::KernelLease;
 use crate::FencePolicy;
 use agent_core::time::ClockReading;
 use agent_core::view::{FenceLayer, FenceLayerState};
@@ -48,9 +48,8 @@ impl KernelLeaseSetup {
                 remove_leftover(table_id, Box::new(read_clock))?;
                 return Ok(KernelLeaseSetup::Off);
             }
-            FencePolicy::Automatic | FencePolicy::Required => {
-                probe(&table_id, Box::new(read_clock)).and_then(|()| PacketFilter::attach(table_id, Box::new(read_clock)))
-            }
+            FencePolicy::Automatic | FencePolicy::Required => probe(&table_id, Box::new(read_clock))
+                .and_then(|()| PacketFilter::attach(table_id, Box::new(read_clock))),
         };
         match filter {
             Ok(filter) => KernelLease::start(filter)

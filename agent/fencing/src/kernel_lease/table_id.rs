@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn table_names_are_unique_and_stable() {
-        let table_id = |listen: &str, dir: &str| TableId::new(listen.parse().expect("IP:port"), Path::new(dir));
+        let table_id =
+            |listen: &str, dir: &str| TableId::new(listen.parse().expect("IP:port"), Path::new(dir));
         let first = table_id("10.0.0.1:5432", "/var/lib/pgctl");
         assert_eq!(first, table_id("10.0.0.1:5432", "/var/lib/pgctl"));
         assert_ne!(first.table, table_id("10.0.0.2:5432", "/var/lib/pgctl2").table);

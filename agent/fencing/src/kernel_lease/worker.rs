@@ -292,17 +292,32 @@ mod tests {
         let situations = [
             ("the next renewal", (5, until(1)), (5, until(2)), true),
             ("the lease is over", (5, until(1)), (5, FilterState::Closed), true),
-            ("a receipt", (5, FilterState::Closed), (5, FilterState::Unarmed), true),
+            (
+                "a receipt",
+                (5, FilterState::Closed),
+                (5, FilterState::Unarmed),
+                true,
+            ),
             ("a receipt, late", (6, until(1)), (5, FilterState::Unarmed), false),
             ("a renewal, late", (5, FilterState::Unarmed), (5, until(1)), false),
-            ("an end, late", (5, FilterState::Unarmed), (5, FilterState::Closed), false),
+            (
+                "an end, late",
+                (5, FilterState::Unarmed),
+                (5, FilterState::Closed),
+                false,
+            ),
             (
                 "an end of an old epoch, late",
                 (6, until(1)),
                 (5, FilterState::Closed),
                 false,
             ),
-            ("the next epoch here", (5, FilterState::Unarmed), (6, until(1)), true),
+            (
+                "the next epoch here",
+                (5, FilterState::Unarmed),
+                (6, until(1)),
+                true,
+            ),
             ("the first epoch", (0, FilterState::Unarmed), (1, until(1)), true),
         ];
         for (situation, (epoch, desired), (new_epoch, new_desired), is_accepted) in situations {

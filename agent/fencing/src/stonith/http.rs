@@ -1,6 +1,6 @@
 //! Fence devices that are controlled over HTTP/1.1, with one call to power off and one to query the status.
 
-use super::{DeviceReply, DeviceError, Power, excerpt};
+use super::{DeviceError, DeviceReply, Power, excerpt};
 use crate::{HttpCall, is_secret, load_ca_file};
 use agent_core::redact;
 use agent_core::units::Size;
@@ -11,7 +11,10 @@ use std::time::Duration;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-pub(super) async fn request_power_off(call: &HttpCall, deadline: Duration) -> Result<DeviceReply, DeviceError> {
+pub(super) async fn request_power_off(
+    call: &HttpCall,
+    deadline: Duration,
+) -> Result<DeviceReply, DeviceError> {
     let (status, body) = call_with_timeout(call, &call.method, &call.url, "off", deadline).await?;
     let output = describe_response(call, status, &body);
     if status == call.expect {
@@ -30,7 +33,10 @@ pub(super) async fn request_power_off(call: &HttpCall, deadline: Duration) -> Re
     }
 }
 
-pub(super) async fn query_status(call: &HttpCall, deadline: Duration) -> Result<(Power, DeviceReply), DeviceError> {
+pub(super) async fn query_status(
+    call: &HttpCall,
+    deadline: Duration,
+) -> Result<(Power, DeviceReply), DeviceError> {
     let (status, body) = call_with_timeout(call, "GET", &call.status_url, "status", deadline).await?;
     let output = describe_response(call, status, &body);
     // An error status is no information about the machine, unless it is configured to mean "off".

@@ -4,9 +4,9 @@
 //! after the power-off request.
 
 mod excerpt;
-mod http;
 #[cfg(test)]
 mod fuzz_tests;
+mod http;
 mod program;
 #[cfg(test)]
 mod tests;
@@ -52,7 +52,10 @@ pub enum DeviceError {
         deadline: Duration,
     },
     /// The device reported a failure.
-    #[error("{device}: action \"{action}\" failed with {cause}{}", excerpt::as_message_suffix(output))]
+    #[error(
+        "{device}: action \"{action}\" failed with {cause}{}",
+        excerpt::as_message_suffix(output)
+    )]
     Failed {
         device: String,
         action: &'static str,
@@ -91,7 +94,11 @@ impl Stonith {
     ///
     /// # Errors
     /// Fails if there is no device, or with the last device's error if none responds.
-    pub async fn status(&self, node: &str, deadline: Duration) -> Result<(Power, PowerOffProof), DeviceError> {
+    pub async fn status(
+        &self,
+        node: &str,
+        deadline: Duration,
+    ) -> Result<(Power, PowerOffProof), DeviceError> {
         let mut last_error = DeviceError::NoDevice(node.to_owned());
         for device in self.devices_for(node) {
             match device.query_status(deadline).await {
@@ -146,14 +153,18 @@ impl FenceDevice {
 
     async fn request_power_off(&self, deadline: Duration) -> Result<DeviceReply, DeviceError> {
         match &self.method {
-            FenceMethod::Agent { .. } | FenceMethod::Command { .. } => program::request_power_off(self, deadline).await,
+            FenceMethod::Agent { .. } | FenceMethod::Command { .. } => {
+                program::request_power_off(self, deadline).await
+            }
             FenceMethod::Http(call) => http::request_power_off(call, deadline).await,
         }
     }
 
     async fn query_status(&self, deadline: Duration) -> Result<(Power, DeviceReply), DeviceError> {
         match &self.method {
-            FenceMethod::Agent { .. } | FenceMethod::Command { .. } => program::query_status(self, deadline).await,
+            FenceMethod::Agent { .. } | FenceMethod::Command { .. } => {
+                program::query_status(self, deadline).await
+            }
             FenceMethod::Http(call) => http::query_status(call, deadline).await,
         }
     }

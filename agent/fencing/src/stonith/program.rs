@@ -4,7 +4,7 @@
 //! kinds exit with 0 after a successful power-off. For a status query, they exit with 0 if the machine is on and with 2
 //! if it is off.
 
-use super::{DeviceReply, DeviceError, Power, excerpt};
+use super::{DeviceError, DeviceReply, Power, excerpt};
 use crate::{FenceDevice, FenceMethod, is_secret};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +16,10 @@ use tokio::process::Command;
 /// The amount of a program's output that is kept. The rest is discarded.
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
-pub(super) async fn request_power_off(device: &FenceDevice, deadline: Duration) -> Result<DeviceReply, DeviceError> {
+pub(super) async fn request_power_off(
+    device: &FenceDevice,
+    deadline: Duration,
+) -> Result<DeviceReply, DeviceError> {
     let (status, output) = run(device, "off", deadline).await?;
     match status.code() {
         Some(0) => Ok(DeviceReply {
@@ -28,7 +31,10 @@ pub(super) async fn request_power_off(device: &FenceDevice, deadline: Duration) 
     }
 }
 
-pub(super) async fn query_status(device: &FenceDevice, deadline: Duration) -> Result<(Power, DeviceReply), DeviceError> {
+pub(super) async fn query_status(
+    device: &FenceDevice,
+    deadline: Duration,
+) -> Result<(Power, DeviceReply), DeviceError> {
     let (status, output) = run(device, "status", deadline).await?;
     let power = match status.code() {
         Some(0) => Power::On,

@@ -64,7 +64,10 @@ async fn fence_agent_powers_off_and_confirms() {
     assert!(!dir.path().join("off").exists(), "to ask changes nothing");
     let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("it does");
     assert_eq!((proof.exit_code, proof.output.as_str()), (Some(2), "Status: OFF"));
-    let again = stonith.power_off("n1", LONG_TIMEOUT).await.expect("twice does no harm");
+    let again = stonith
+        .power_off("n1", LONG_TIMEOUT)
+        .await
+        .expect("twice does no harm");
     assert_eq!(again, proof);
     let read = std::fs::read_to_string(dir.path().join("read")).expect("what it read");
     for line in [
@@ -136,7 +139,10 @@ async fn an_agent_killed_by_a_signal_is_a_failure() {
 async fn garbage_output_is_truncated() {
     let dir = tempfile::tempdir().expect("a folder");
     let stonith = agent(script(dir.path(), "head -c 3000000 /dev/urandom; exit 2"));
-    let (power, proof) = stonith.status("n1", LONG_TIMEOUT).await.expect("its exit code is right");
+    let (power, proof) = stonith
+        .status("n1", LONG_TIMEOUT)
+        .await
+        .expect("its exit code is right");
     assert_eq!(power, Power::Off);
     assert!(proof.output.chars().count() <= 500, "{}", proof.output.len());
 }
@@ -147,7 +153,10 @@ async fn hung_agent_is_killed_with_its_children() {
     let pid_file = dir.path().join("pid");
     let body = format!("sh -c 'echo $$ > {}; exec sleep 600' & wait", pid_file.display());
     let stonith = agent(script(dir.path(), &body));
-    let error = stonith.power_off("n1", SHORT_TIMEOUT).await.expect_err("it hangs");
+    let error = stonith
+        .power_off("n1", SHORT_TIMEOUT)
+        .await
+        .expect_err("it hangs");
     assert!(matches!(error, DeviceError::Timeout { .. }), "{error}");
     let pid: i32 = std::fs::read_to_string(pid_file)
         .expect("it had begun")
@@ -161,7 +170,10 @@ async fn hung_agent_is_killed_with_its_children() {
         stat.is_empty() || stat.contains(") Z ")
     };
     while !gone() {
-        assert!(begun.elapsed() < LONG_TIMEOUT, "the fence agent's child is still running");
+        assert!(
+            begun.elapsed() < LONG_TIMEOUT,
+            "the fence agent's child is still running"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -183,7 +195,10 @@ async fn falls_back_to_second_device() {
     };
     let broken = device(method(PathBuf::from("/nowhere/fence_nothing")));
     let stonith = Stonith::new(vec![broken, device(method(good.clone()))]);
-    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("the second works");
+    let proof = stonith
+        .power_off("n1", LONG_TIMEOUT)
+        .await
+        .expect("the second works");
     assert_eq!(proof.device, good.display().to_string());
 }
 
@@ -258,7 +273,10 @@ fn call_with_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
 async fn http_device_is_polled_until_off() {
     let base = http_device(vec![ACCEPTED, IS_ON, IS_OFF]).await;
     let proof = call(&base).power_off("n1", LONG_TIMEOUT).await.expect("it does");
-    assert_eq!((proof.exit_code, proof.output.as_str()), (None, "HTTP 200 power=off"));
+    assert_eq!(
+        (proof.exit_code, proof.output.as_str()),
+        (None, "HTTP 200 power=off")
+    );
 }
 
 #[tokio::test]
@@ -280,7 +298,10 @@ async fn failing_http_device_gives_no_proof() {
     );
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let silent = format!("http://{}", silent.local_addr().expect("an address"));
-    assert!(call(&silent).status("n1", SHORT_TIMEOUT).await.is_err(), "the device does not respond");
+    assert!(
+        call(&silent).status("n1", SHORT_TIMEOUT).await.is_err(),
+        "the device does not respond"
+    );
 }
 
 #[tokio::test]

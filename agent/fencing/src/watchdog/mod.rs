@@ -8,9 +8,9 @@
 //! expire.
 
 mod device;
-mod worker;
 #[cfg(test)]
 mod tests;
+mod worker;
 
 pub use device::KernelWatchdog;
 
@@ -18,10 +18,10 @@ use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
 use agent_core::view::WatchdogReport;
-use worker::WatchdogWorker;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use worker::WatchdogWorker;
 
 /// How often the thread checks the lease. It is far shorter than any timeout, so one missed check does not matter.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);

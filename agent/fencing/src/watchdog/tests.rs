@@ -2,7 +2,7 @@
 //! performing it.
 
 use super::worker::WatchdogWorker;
-use super::{Device, KernelWatchdog, WatchdogLeaseView, Watchdog};
+use super::{Device, KernelWatchdog, Watchdog, WatchdogLeaseView};
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
 use agent_core::timing::{Timing, TimingProfile};
@@ -272,7 +272,8 @@ fn incompatible_timing_disarms_and_is_reported() {
         report.detail.contains("does not fit the lease timing"),
         "{report:?}"
     );
-    fixture.fake
+    fixture
+        .fake
         .with(|kernel| assert_eq!((kernel.reset_at, kernel.armed), (None, None)));
 }
 
@@ -282,7 +283,8 @@ fn device_with_too_long_timeout_is_not_used() {
     fake.with(|kernel| kernel.min_timeout_s = 5);
     let mut fixture = Fixture::new(&fake);
     fixture.renew_for(3_000);
-    fixture.fake
+    fixture
+        .fake
         .with(|kernel| assert_eq!((kernel.reset_at, kernel.armed), (None, None)));
     let report = fixture.worker.report();
     assert_eq!((report.state, report.timeout_s), (WatchdogState::Absent, 5));
@@ -327,7 +329,11 @@ fn clean_agent_stop_disarms_device() {
 
 #[test]
 fn rejects_non_device_before_opening() {
-    assert!(KernelWatchdog::new(Path::new("/nowhere/watchdog")).arm(1).is_err());
+    assert!(
+        KernelWatchdog::new(Path::new("/nowhere/watchdog"))
+            .arm(1)
+            .is_err()
+    );
     let file = tempfile::NamedTempFile::new().expect("a file");
     assert!(
         KernelWatchdog::new(file.path()).arm(1).is_err(),

@@ -5,7 +5,7 @@ use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
 use agent_core::view::{WatchdogReport, WatchdogState};
-use agent_core::watchdog::{WatchdogAction, LeaseObservation, decide};
+use agent_core::watchdog::{LeaseObservation, WatchdogAction, decide};
 use std::time::Duration;
 
 /// The delay before a failed device is tried again.
@@ -36,7 +36,12 @@ impl WatchdogWorker {
     pub(super) fn new(device: Box<dyn Device>, timeout_s: u64, required: bool) -> WatchdogWorker {
         // The device may appear later, so each attempt to arm it tries again.
         let missing = device.check_available().err();
-        let failure = missing.map(|error| (describe_device_error(&device.name(), &error), ClockReading::default()));
+        let failure = missing.map(|error| {
+            (
+                describe_device_error(&device.name(), &error),
+                ClockReading::default(),
+            )
+        });
         WatchdogWorker {
             device,
             timeout_s,
@@ -165,7 +170,10 @@ impl WatchdogWorker {
 impl KeepaliveLimits {
     fn effective(&self) -> Option<Duration> {
         match self.previous {
-            Some((_, previous)) => self.keepalive_window.zip(previous).map(|(now, previous)| now.min(previous)),
+            Some((_, previous)) => self
+                .keepalive_window
+                .zip(previous)
+                .map(|(now, previous)| now.min(previous)),
             None => self.keepalive_window,
         }
     }

@@ -51,7 +51,10 @@ impl std::fmt::Display for ClientIdentity {
 
 /// Returns a stream of the authenticated connections on `listener`. A client that stalls its handshake does not delay
 /// others.
-pub fn accept_authenticated(listener: TcpListener, trust: Trust) -> impl Stream<Item = io::Result<AuthenticatedStream>> {
+pub fn accept_authenticated(
+    listener: TcpListener,
+    trust: Trust,
+) -> impl Stream<Item = io::Result<AuthenticatedStream>> {
     let (sender, receiver) = mpsc::channel(16);
     tokio::spawn(async move {
         let mut handshakes = VecDeque::new();

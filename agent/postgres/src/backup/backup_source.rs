@@ -1,6 +1,6 @@
 //! Implements [`BackupSource`] for the local server, which streams its data directory as one archive.
 
-use crate::backup::base_backup_stream::{BaseBackupStream, BaseBackupOptions};
+use crate::backup::base_backup_stream::{BaseBackupOptions, BaseBackupStream};
 use crate::processes::postmaster::set_oom_score;
 use crate::{Instance, PgError};
 use agent_core::pg::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
@@ -79,7 +79,9 @@ impl Instance {
         let session = self.session(&[], SQL_TIMEOUT).await?;
         let external_tablespaces = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
                        WHERE pg_tablespace_location(oid) <> ''";
-        let external_tablespaces = session.text("list the tablespaces", external_tablespaces, SQL_TIMEOUT).await?;
+        let external_tablespaces = session
+            .text("list the tablespaces", external_tablespaces, SQL_TIMEOUT)
+            .await?;
         let external_tablespaces = external_tablespaces.filter(|names| !names.is_empty());
         if let Some(names) = &external_tablespaces
             && self.major() < SINGLE_STREAM_VERSION
@@ -115,7 +117,9 @@ impl Instance {
     async fn switch_segment(&self) -> Result<Lsn, PgError> {
         let action = "switch to a new WAL segment";
         let session = self.session(&[], SQL_TIMEOUT).await?;
-        let lsn = session.text(action, "SELECT pg_switch_wal()", SQL_TIMEOUT).await?;
+        let lsn = session
+            .text(action, "SELECT pg_switch_wal()", SQL_TIMEOUT)
+            .await?;
         lsn.and_then(|lsn| lsn.parse().ok()).ok_or(PgError::Deadline {
             action,
             after: SQL_TIMEOUT,

@@ -160,7 +160,9 @@ fn parse_tablespace_row(row: &[u8]) -> Result<Option<(u32, String)>, String> {
         let (length, after) = rest.split_first_chunk::<4>().ok_or_else(parse_error)?;
         // -1 is NULL.
         let length = usize::try_from(i32::from_be_bytes(*length)).ok();
-        let (value, after) = after.split_at_checked(length.unwrap_or(0)).ok_or_else(parse_error)?;
+        let (value, after) = after
+            .split_at_checked(length.unwrap_or(0))
+            .ok_or_else(parse_error)?;
         values.push(length.map(|_| String::from_utf8_lossy(value).into_owned()));
         rest = after;
     }
@@ -284,11 +286,18 @@ mod tests {
         let fast = Some((16_384, "/srv/fast".to_owned()));
         assert_eq!(parse(&[Some("16384"), Some("/srv/fast"), None]), Ok(fast));
         assert_eq!(parse(&[None, None, Some("1")]), Ok(None), "the data directory");
-        assert_eq!(parse(&[Some("0/2000028"), Some("1")]), Ok(None), "the start position");
+        assert_eq!(
+            parse(&[Some("0/2000028"), Some("1")]),
+            Ok(None),
+            "the start position"
+        );
         assert!(parse(&[Some("x"), Some("/a"), None]).is_err());
         let complete = row(&[Some("16384"), Some("/srv/fast"), None]);
         for length in 0..complete.len() {
-            assert!(parse_tablespace_row(&complete[..length]).is_err(), "cut off at {length}");
+            assert!(
+                parse_tablespace_row(&complete[..length]).is_err(),
+                "cut off at {length}"
+            );
         }
     }
 

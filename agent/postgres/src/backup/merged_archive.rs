@@ -60,7 +60,9 @@ impl Merger {
     pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
             if self.remaining > 0 {
-                let count = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(bytes.len());
+                let count = usize::try_from(self.remaining)
+                    .unwrap_or(usize::MAX)
+                    .min(bytes.len());
                 self.out.extend_from_slice(&bytes[..count]);
                 self.remaining -= count as u64;
                 bytes = &bytes[count..];

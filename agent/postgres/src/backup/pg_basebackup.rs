@@ -49,7 +49,10 @@ impl Instance {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut command = tokio::process::Command::from(command);
-        let mut child = command.kill_on_drop(true).spawn().map_err(process_error("start"))?;
+        let mut child = command
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(process_error("start"))?;
         let no_pipe = || std::io::Error::other("the output pipe is missing");
         let output = child
             .stdout
@@ -103,12 +106,18 @@ impl<K: Send> ArchiveStream for PgBasebackupStream<K> {
             let stderr_lines = OptionFuture::from(self.stderr_lines.take()).await;
             let mut stderr_lines = stderr_lines.and_then(Result::ok).unwrap_or_default();
             // `pg_basebackup` reports checksum failures after it has written the complete archive.
-            if stderr_lines.last().is_some_and(|line| line.contains(CHECKSUM_FAILURE)) {
+            if stderr_lines
+                .last()
+                .is_some_and(|line| line.contains(CHECKSUM_FAILURE))
+            {
                 stderr_lines.retain(|line| !line.starts_with("NOTICE"));
                 self.checksum_failures = stderr_lines;
                 return Ok(None);
             }
-            Err(format!("pg_basebackup failed ({status}): {}", stderr_lines.join(" | ")))
+            Err(format!(
+                "pg_basebackup failed ({status}): {}",
+                stderr_lines.join(" | ")
+            ))
         })
     }
 

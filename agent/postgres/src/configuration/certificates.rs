@@ -101,8 +101,13 @@ impl Instance {
     }
 
     /// Returns the settings that enable the certificate, unless the operator's settings in `user_settings` configure TLS.
-    pub(crate) fn certificate_settings(&self, user_settings: &BTreeMap<String, String>) -> Vec<ManagedSetting> {
-        let is_user_configured = TLS_PARAMETERS.iter().any(|name| user_settings.contains_key(*name));
+    pub(crate) fn certificate_settings(
+        &self,
+        user_settings: &BTreeMap<String, String>,
+    ) -> Vec<ManagedSetting> {
+        let is_user_configured = TLS_PARAMETERS
+            .iter()
+            .any(|name| user_settings.contains_key(*name));
         if is_user_configured || self.loaded_certificate().is_none() {
             return Vec::new();
         }
@@ -126,7 +131,9 @@ impl Instance {
 
     /// Returns the TLS verifier for `server`. `None` if it has no cluster certificate, or this agent has no secret.
     pub(crate) fn verifier_for(&self, server: &Upstream) -> Option<Tls> {
-        self.loaded_certificate().filter(|_| server.certified).map(|loaded| loaded.tls)
+        self.loaded_certificate()
+            .filter(|_| server.certified)
+            .map(|loaded| loaded.tls)
     }
 }
 
@@ -139,15 +146,17 @@ pub(crate) fn conninfo_pairs(
     if server.outside {
         // Require the source cluster's primary, because its standbys may one day follow this cluster.
         let read_write = ("target_session_attrs".to_owned(), "read-write".to_owned());
-        return credentials.source_tls_options.clone().into_iter().chain([read_write]).collect();
+        return credentials
+            .source_tls_options
+            .clone()
+            .into_iter()
+            .chain([read_write])
+            .collect();
     }
     match server.certified && ca_path(config).exists() {
         true => vec![
             ("sslmode".to_owned(), "verify-full".to_owned()),
-            (
-                "sslrootcert".to_owned(),
-                ca_path(config).display().to_string(),
-            ),
+            ("sslrootcert".to_owned(), ca_path(config).display().to_string()),
         ],
         false => Vec::new(),
     }

@@ -4,7 +4,7 @@
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::config_errors::parse_problems;
 use crate::configuration::owned_settings::{managed_settings, same_value};
-use crate::configuration::rejected_settings::{with_suggestion, config_check_output};
+use crate::configuration::rejected_settings::{config_check_output, with_suggestion};
 use crate::processes::account::Account;
 use crate::processes::binaries::Binaries;
 use crate::{Instance, InstanceConfig, PgError, ServerConf};

@@ -5,10 +5,13 @@ use crate::configuration::certificates::remove_snakeoil;
 use crate::configuration::conf_text::{parse_setting, parse_settings, quote_setting};
 use crate::configuration::limits::lowered_limits;
 use crate::configuration::owned_settings::{
-    CLIENTS_PARAMETER, ManagedSetting, RESPECTED_PARAMETERS, clients_value, log_defaults, logical_slot_feedback, managed_settings, passfile, same_value,
+    CLIENTS_PARAMETER, ManagedSetting, RESPECTED_PARAMETERS, clients_value, log_defaults,
+    logical_slot_feedback, managed_settings, passfile, same_value,
 };
 use crate::replication::logical_slots::any_logical;
-use crate::{Instance, OverriddenSetting, PgError, ServerConf, configuration::hba, data_directory::durable_file};
+use crate::{
+    Instance, OverriddenSetting, PgError, ServerConf, configuration::hba, data_directory::durable_file,
+};
 use agent_core::redact;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -142,7 +145,10 @@ impl Instance {
     pub(crate) fn refresh_ineffective_settings(&self) {
         let control = self.control_data().ok().flatten();
         self.memory().set_limits(control.map(|control| control.limits));
-        let user_settings = self.last_conf().map(|conf| self.settings(&conf)).unwrap_or_default();
+        let user_settings = self
+            .last_conf()
+            .map(|conf| self.settings(&conf))
+            .unwrap_or_default();
         let names = control.map(|control| {
             lowered_limits(&user_settings, &control)
                 .map(|(name, _)| name.to_owned())
@@ -158,8 +164,9 @@ impl Instance {
         let data_dir = &self.config().data_dir;
         let agent_files = [data_dir.join(INCLUDE_FILE), data_dir.join(CLIENTS_FILE)];
         let lines = setting_lines(&data_dir.join("postgresql.conf")).into_iter();
-        let user_lines =
-            lines.filter(|line| RESPECTED_PARAMETERS.contains(&line.name.as_str()) && !agent_files.contains(&line.file));
+        let user_lines = lines.filter(|line| {
+            RESPECTED_PARAMETERS.contains(&line.name.as_str()) && !agent_files.contains(&line.file)
+        });
         let mut settings: BTreeMap<String, String> = user_lines.map(|line| (line.name, line.value)).collect();
         remove_snakeoil(&mut settings);
         let configured = self.operator_settings(conf).parameters.into_iter();
@@ -181,7 +188,8 @@ impl Instance {
         let managed = self.owned_settings(conf);
         let keep = |name: &str| {
             // A restored copy may have a recovery target here, which it has already passed.
-            let is_managed = managed.iter().any(|owned| owned.name == name) || RESPECTED_PARAMETERS.contains(&name);
+            let is_managed =
+                managed.iter().any(|owned| owned.name == name) || RESPECTED_PARAMETERS.contains(&name);
             !name.starts_with("recovery_target") && !is_managed
         };
         let kept = filter_lines(&content, |line| {
@@ -257,7 +265,8 @@ impl Instance {
         section(
             &mut text,
             "settings managed by the agent",
-            managed.iter()
+            managed
+                .iter()
                 .filter(|owned| owned.name != CLIENTS_PARAMETER)
                 .map(|owned| (owned.name, &owned.value)),
         );
@@ -311,7 +320,13 @@ impl Instance {
         for (name, block) in [
             (
                 "pg_hba.conf",
-                hba::hba_entries(&self.credentials(), superuser, rollout, preview, &operator_entries),
+                hba::hba_entries(
+                    &self.credentials(),
+                    superuser,
+                    rollout,
+                    preview,
+                    &operator_entries,
+                ),
             ),
             (
                 "pg_ident.conf",

@@ -102,7 +102,8 @@ FATAL:  configuration file \"/d/postgresql.conf\" contains errors
         let locations: Vec<Option<(&str, usize)>> = found
             .iter()
             .map(|problem| {
-                problem.location
+                problem
+                    .location
                     .as_ref()
                     .map(|(file, line)| (file.to_str().expect("text"), *line))
             })

@@ -85,7 +85,12 @@ pub fn hba_entries(
 
 /// Returns the agent's block for `pg_ident.conf`. It maps root and the OS users of the server and the agent to the
 /// superuser and the rollout role. The operator's entries follow.
-pub fn ident_entries(server_user: &str, superuser: &str, rollout: Option<&str>, operator: &[String]) -> String {
+pub fn ident_entries(
+    server_user: &str,
+    superuser: &str,
+    rollout: Option<&str>,
+    operator: &[String],
+) -> String {
     let agent_lines = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
         .ok()
         .flatten();
@@ -149,7 +154,8 @@ pub fn begins_with_block(content: &[u8]) -> bool {
     let mut first = lines
         .by_ref()
         .take_while(|line| line.is_empty() || line.starts_with(b"#"));
-    first.any(|line| line == BLOCK_BEGIN.as_bytes()) && lines.next().is_some_and(|line| !line.starts_with(b"#"))
+    first.any(|line| line == BLOCK_BEGIN.as_bytes())
+        && lines.next().is_some_and(|line| !line.starts_with(b"#"))
 }
 
 /// Returns the number of lines up to the end of the agent's block.

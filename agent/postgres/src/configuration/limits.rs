@@ -51,7 +51,9 @@ const LIMITS: [Limit; 5] = [
 impl Limit {
     /// Returns the operator's value or the default, raised to the agent's minimum.
     fn wanted(&self, user_settings: &BTreeMap<String, String>) -> u32 {
-        let value = user_settings.get(self.name).and_then(|value| value.trim().parse().ok());
+        let value = user_settings
+            .get(self.name)
+            .and_then(|value| value.trim().parse().ok());
         let minimum = if self.name == "max_wal_senders" {
             MIN_WAL_SENDERS
         } else {
@@ -95,7 +97,9 @@ impl Instance {
         let Some(control) = self.control_data()? else {
             return Ok(());
         };
-        let names: Vec<&str> = lowered_limits(&user_settings, &control).map(|(name, _)| name).collect();
+        let names: Vec<&str> = lowered_limits(&user_settings, &control)
+            .map(|(name, _)| name)
+            .collect();
         if control.file.state != ControlState::ShutDown || names.is_empty() {
             return Ok(());
         }

@@ -100,11 +100,19 @@ pub fn managed_settings(
 ) -> Vec<ManagedSetting> {
     let mut all = Vec::new();
     let mut manage = |name, value: String, why| all.push(ManagedSetting { name, value, why });
-    let user = |name: &str| user_settings.get(name).map(|value| value.trim().to_ascii_lowercase());
+    let user = |name: &str| {
+        user_settings
+            .get(name)
+            .map(|value| value.trim().to_ascii_lowercase())
+    };
     let text = |value: &str| value.to_owned();
     let in_data = |name: &str| config.data_dir.join(name).display().to_string();
 
-    manage("listen_addresses", config.listen_addresses.clone(), REASON_IDENTITY);
+    manage(
+        "listen_addresses",
+        config.listen_addresses.clone(),
+        REASON_IDENTITY,
+    );
     manage("port", config.port.to_string(), REASON_IDENTITY);
     manage(
         "unix_socket_directories",
@@ -208,7 +216,9 @@ pub fn managed_settings(
         );
     }
     if let Some(control) = control {
-        for (name, recorded) in lowered_limits(user_settings, control).filter(|(name, _)| *name != "max_wal_senders") {
+        for (name, recorded) in
+            lowered_limits(user_settings, control).filter(|(name, _)| *name != "max_wal_senders")
+        {
             manage(name, recorded.to_string(), REASON_PRIMARY_LIMIT);
         }
     }

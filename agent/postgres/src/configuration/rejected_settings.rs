@@ -208,7 +208,11 @@ impl Instance {
         match line.filter(|line| self.last_operator_settings().hba.contains(line)) {
             Some(line) if number <= hba::block_line_count(&content) => {
                 let (redacted_line, why) = redact::rejected_line(&line, why);
-                tracing::error!(line = redacted_line, why, "PostgreSQL rejected an entry in postgres.hba");
+                tracing::error!(
+                    line = redacted_line,
+                    why,
+                    "PostgreSQL rejected an entry in postgres.hba"
+                );
                 self.rejected().lock().hba_entries.insert(line, why);
                 Ok(())
             }

@@ -65,7 +65,11 @@ impl Instance {
         let confirmed = self
             .confirmed()
             .filter(|confirmed| confirmed.postmaster == postmaster.pid);
-        if !changed && confirmed.as_ref().is_some_and(|confirmed| confirmed.conf == *conf) {
+        if !changed
+            && confirmed
+                .as_ref()
+                .is_some_and(|confirmed| confirmed.conf == *conf)
+        {
             return Ok(admitted);
         }
         tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
@@ -194,8 +198,10 @@ impl Instance {
                 }
                 Ok(differing) if differing.is_empty() => return Ok(()),
                 Ok(differing) => {
-                    let altered: Vec<&Difference> =
-                        differing.iter().filter(|difference| difference.by_alter_system).collect();
+                    let altered: Vec<&Difference> = differing
+                        .iter()
+                        .filter(|difference| difference.by_alter_system)
+                        .collect();
                     if !altered.is_empty() && !reset {
                         reset = true;
                         self.reset_altered(&altered).await?;

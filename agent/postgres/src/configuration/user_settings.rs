@@ -126,7 +126,8 @@ impl Instance {
                 .settings
                 .parameters
                 .get_key_value(&name.to_ascii_lowercase())?;
-            (!crate::configuration::owned_settings::same_value(node_value, cluster_value)).then(|| name.clone())
+            (!crate::configuration::owned_settings::same_value(node_value, cluster_value))
+                .then(|| name.clone())
         });
         differing.collect()
     }
@@ -148,7 +149,10 @@ impl Instance {
             serde_json::from_slice(&text).ok()
         });
         // A server that was stopped by the agent says nothing about its settings.
-        let failed = inner.tried.take().filter(|_| self.process().last_unexpected_exit().is_some());
+        let failed = inner
+            .tried
+            .take()
+            .filter(|_| self.process().last_unexpected_exit().is_some());
         match (failed, good) {
             (Some(tried), Some(good)) if tried == wanted && *good != wanted => {
                 let why = exit_reason(&self.log_of_last_start());
@@ -163,7 +167,11 @@ impl Instance {
             (Some(_), _) => inner.withheld = None,
             (None, _) => {}
         }
-        if inner.withheld.as_ref().is_some_and(|(withheld, _)| *withheld != wanted) {
+        if inner
+            .withheld
+            .as_ref()
+            .is_some_and(|(withheld, _)| *withheld != wanted)
+        {
             inner.withheld = None;
         }
         let good = inner.good.clone().flatten().filter(|_| inner.withheld.is_some());
@@ -194,7 +202,10 @@ impl Instance {
     pub fn withheld_settings(&self) -> Option<String> {
         let wanted = self.wanted_settings(&self.last_conf()?);
         let attempts = self.start_attempts().lock();
-        let (withheld, why) = attempts.withheld.as_ref().filter(|(withheld, _)| *withheld == wanted)?;
+        let (withheld, why) = attempts
+            .withheld
+            .as_ref()
+            .filter(|(withheld, _)| *withheld == wanted)?;
         let good = attempts.good.as_ref()?.as_ref()?;
         Some(format!(
             "the server does not start with {}: {why}",

@@ -156,8 +156,9 @@ fn parse(bytes: &[u8]) -> Result<ControlData, ParseFailure> {
     Ok(ControlData {
         file: ControlFile {
             system_id: SystemId(read_u64(bytes, offset::SYSTEM_ID).ok_or_else(short)?),
-            state: parse_state(state)
-                .ok_or_else(|| ParseFailure::Layout(format!("unrecognized database cluster state {state}")))?,
+            state: parse_state(state).ok_or_else(|| {
+                ParseFailure::Layout(format!("unrecognized database cluster state {state}"))
+            })?,
             checkpoint: lsn(offset::CHECKPOINT)?,
             redo: lsn(offset::REDO)?,
             timeline: TimelineId(word(offset::TIMELINE)?),
@@ -185,7 +186,9 @@ fn validate_size(size: u32, possible: RangeInclusive<u32>, kind: &str) -> Result
     if size.is_power_of_two() && possible.contains(&size) {
         Ok(u64::from(size))
     } else {
-        Err(ParseFailure::Layout(format!("invalid {kind} size of {size} bytes")))
+        Err(ParseFailure::Layout(format!(
+            "invalid {kind} size of {size} bytes"
+        )))
     }
 }
 

@@ -45,7 +45,9 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> DataD
                 return DataDirCondition::Absent;
             }
         }
-        Err(error) => return DataDirCondition::Unusable(format!("could not read directory \"{path}\": {error}")),
+        Err(error) => {
+            return DataDirCondition::Unusable(format!("could not read directory \"{path}\": {error}"));
+        }
     }
     let Some(major) = data_version(data_dir) else {
         return DataDirCondition::Unusable(format!(

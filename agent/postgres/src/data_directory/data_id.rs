@@ -150,11 +150,7 @@ mod tests {
     #[test]
     fn rename_keeps_the_id_and_copy_gets_a_new_one() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (first, moved, copy) = (
-            dir.path().join("a"),
-            dir.path().join("b"),
-            dir.path().join("c"),
-        );
+        let (first, moved, copy) = (dir.path().join("a"), dir.path().join("b"), dir.path().join("c"));
         std::fs::create_dir(&first).expect("a folder");
         assert_eq!(read(&first), DataIdentity::default());
         let identity = ensure(&first).expect("written");

@@ -65,8 +65,10 @@ fn write_temp(path: &Path, content: &[u8], mode: u32) -> Result<(File, PathBuf),
     }
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(mode);
-    let mut file = os_account::scope(|| options.open(&temp_path)).map_err(PgError::file("create", &temp_path))?;
-    file.write_all(content).map_err(PgError::file("write", &temp_path))?;
+    let mut file =
+        os_account::scope(|| options.open(&temp_path)).map_err(PgError::file("create", &temp_path))?;
+    file.write_all(content)
+        .map_err(PgError::file("write", &temp_path))?;
     Ok((file, temp_path))
 }
 

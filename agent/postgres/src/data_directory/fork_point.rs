@@ -6,7 +6,9 @@ use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
 /// first timelines differ. If both are on the same timeline, the LSN is the maximum.
 pub fn fork_point(own: &TimelineHistory, other: &TimelineHistory) -> Option<Position> {
     let mut shared = None;
-    for ((timeline, end), (their_timeline, their_end)) in timeline_ends(own).into_iter().zip(timeline_ends(other)) {
+    for ((timeline, end), (their_timeline, their_end)) in
+        timeline_ends(own).into_iter().zip(timeline_ends(other))
+    {
         if timeline != their_timeline {
             break;
         }

@@ -50,11 +50,15 @@ impl Instance {
                 .map(|old| old.initdb.as_slice())
                 .unwrap_or_default();
             let options = &self.config().initdb_options;
-            let program = old_server_options.iter().chain(options).fold(program, Program::arg);
+            let program = old_server_options
+                .iter()
+                .chain(options)
+                .fold(program, Program::arg);
             match self.run(program, |_| false).await {
                 Ok(_) => {
                     // Record the operator's limits in the control file instead of the defaults.
-                    self.record_limits(&staging_dir, &self.config().parameters).await?;
+                    self.record_limits(&staging_dir, &self.config().parameters)
+                        .await?;
                     self.install_data_dir(&staging_dir)?;
                 }
                 Err(PgError::Program { output: said, .. })
@@ -98,8 +102,13 @@ impl Instance {
         if let Some(parent) = staging_dir.parent() {
             os_account::managed::create_parents(&staging_dir).map_err(PgError::file("create", parent))?;
         }
-        if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(&staging_dir, self.account()) {
-            return Err(PgError::Unusable { path: staging_dir, why });
+        if let Some(why) =
+            crate::data_directory::data_dir::inaccessible_ancestor(&staging_dir, self.account())
+        {
+            return Err(PgError::Unusable {
+                path: staging_dir,
+                why,
+            });
         }
         durable_file::ensure_dir(&staging_dir, 0o700)?;
         Ok(staging_dir)

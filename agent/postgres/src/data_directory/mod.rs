@@ -1,6 +1,5 @@
 //! Creating, inspecting, rewinding and replacing the data directory.
 
-pub(crate) mod set_aside;
 pub(crate) mod control_file;
 pub(crate) mod data_dir;
 pub(crate) mod data_id;
@@ -9,5 +8,6 @@ pub(crate) mod fork_point;
 pub(crate) mod initdb;
 pub(crate) mod restored;
 pub(crate) mod rewind;
+pub(crate) mod set_aside;
 pub(crate) mod tablespaces;
 pub(crate) mod volumes;

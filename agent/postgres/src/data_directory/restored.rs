@@ -2,7 +2,7 @@
 
 use crate::data_directory::initdb::STAGING_SUFFIX;
 use crate::{Instance, PgError};
-use agent_ports::{TablespaceDirFactory, RestoreDestination};
+use agent_ports::{RestoreDestination, TablespaceDirFactory};
 use std::future::Future;
 use std::path::PathBuf;
 
@@ -20,7 +20,8 @@ const RESTORING_FILE: &str = "pgctl.restoring";
 impl Instance {
     fn interrupted_restore(&self) -> Option<PathBuf> {
         let staging_dir = self.config().sibling_path(STAGING_SUFFIX);
-        (staging_dir.join(RESTORING_FILE).is_file() && !staging_dir.join("global/pg_control").exists()).then_some(staging_dir)
+        (staging_dir.join(RESTORING_FILE).is_file() && !staging_dir.join("global/pg_control").exists())
+            .then_some(staging_dir)
     }
 
     /// The data directory that was set aside last, with its suffix.
@@ -44,7 +45,10 @@ impl Instance {
     /// # Errors
     ///
     /// Fails if the data directory is not empty, if a server or job is using it, or if `fill` fails.
-    pub async fn restore_with<F>(&self, fill: impl FnOnce(RestoreDestination) -> F + Send) -> Result<(), PgError>
+    pub async fn restore_with<F>(
+        &self,
+        fill: impl FnOnce(RestoreDestination) -> F + Send,
+    ) -> Result<(), PgError>
     where
         F: Future<Output = Result<(), String>> + Send,
     {

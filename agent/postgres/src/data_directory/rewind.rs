@@ -3,10 +3,10 @@
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::node_files::Handle;
-use crate::data_directory::set_aside::{unused_path, utc_stamp};
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::inaccessible_ancestor;
 use crate::data_directory::fork_point::fork_point;
+use crate::data_directory::set_aside::{unused_path, utc_stamp};
 use crate::processes::program::Program;
 use crate::server::lifecycle::{STANDBY_SIGNAL, records_shutdown};
 use crate::{
@@ -175,7 +175,10 @@ impl Instance {
             while self.standby_wal_end().await.is_err() {
                 if self.process().pid().is_none() {
                     let (log_excerpt, log) = self.log_tail();
-                    return Err(PgError::StartFailed { output: log_excerpt, log });
+                    return Err(PgError::StartFailed {
+                        output: log_excerpt,
+                        log,
+                    });
                 }
                 tokio::time::sleep(POLL).await;
             }
@@ -217,7 +220,8 @@ impl Instance {
         durable_file::ensure_dir(&target_dir, 0o700)?;
         let wal_dir = wal_files::pg_wal_dir(&self.config().data_dir);
         let first = fork.lsn.0 - fork.lsn.0 % segment_size;
-        let belongs = |timeline: TimelineId| timeline >= fork.timeline && local_history.end_of(timeline).is_some();
+        let belongs =
+            |timeline: TimelineId| timeline >= fork.timeline && local_history.end_of(timeline).is_some();
         for entry in std::fs::read_dir(&wal_dir)
             .map_err(PgError::file("list", &wal_dir))?
             .flatten()

@@ -1,6 +1,6 @@
 //! Sets a data directory aside by renaming it, and moves it back or deletes it on request.
 
-use crate::data_directory::tablespaces::{set_aside_version_dir, list_tablespaces};
+use crate::data_directory::tablespaces::{list_tablespaces, set_aside_version_dir};
 use crate::wal::wal_location::external_wal_dir;
 use crate::{Instance, PgError, data_directory::durable_file, data_directory::rewind};
 use std::path::{Path, PathBuf};

@@ -65,7 +65,11 @@ pub(crate) fn version_dir(location: &Path, major: u32) -> Result<Option<PathBuf>
 }
 
 /// Returns the version directory in `location` that was set aside with `suffix`.
-pub(crate) fn set_aside_version_dir(location: &Path, major: u32, suffix: &str) -> Result<Option<PathBuf>, PgError> {
+pub(crate) fn set_aside_version_dir(
+    location: &Path,
+    major: u32,
+    suffix: &str,
+) -> Result<Option<PathBuf>, PgError> {
     let entries = match fs::read_dir(location) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -111,7 +115,9 @@ fn remove_restored(restored: &Path, aside: Option<(&Path, &str)>, major: u32) ->
     for tablespace in list_tablespaces(restored)? {
         let is_kept = kept.iter().any(|old| old.location == tablespace.location);
         let was_moved = match aside {
-            Some((_, suffix)) if is_kept => set_aside_version_dir(&tablespace.location, major, suffix)?.is_some(),
+            Some((_, suffix)) if is_kept => {
+                set_aside_version_dir(&tablespace.location, major, suffix)?.is_some()
+            }
             _ => true,
         };
         if was_moved && let Some(dir) = version_dir(&tablespace.location, major)? {
@@ -140,7 +146,10 @@ fn move_back(aside: &Path, suffix: &str, major: u32) -> Result<(), PgError> {
 /// Removes the tablespaces of an unfinished copy, at whatever point it was interrupted.
 fn remove_unfinished(staging_dir: &Path, staging_name: &str, major: u32) -> Result<(), PgError> {
     for tablespace in list_tablespaces(staging_dir)? {
-        let is_staged = tablespace.location.file_name().is_some_and(|name| name == staging_name);
+        let is_staged = tablespace
+            .location
+            .file_name()
+            .is_some_and(|name| name == staging_name);
         let location_dir = match tablespace.location.parent() {
             Some(parent) if is_staged => parent.to_owned(),
             _ => tablespace.location.clone(),
@@ -232,7 +241,10 @@ impl Instance {
             os_account::managed::at_untrusted_location(location_dir, provide)
         };
         provided.map_err(PgError::file("create", location_dir))?;
-        if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(&location_dir.join(LINKS_DIR), self.account()) {
+        if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(
+            &location_dir.join(LINKS_DIR),
+            self.account(),
+        ) {
             return Err(PgError::Unusable {
                 path: location_dir.clone(),
                 why,
@@ -397,7 +409,10 @@ mod tests {
                 (fixture.content_at("a", SUFFIX), fixture.content_at("b", SUFFIX)),
                 (text("old"), text("old"))
             );
-            assert_eq!((fixture.content_at("a", ""), fixture.content_at("b", "")), (None, None));
+            assert_eq!(
+                (fixture.content_at("a", ""), fixture.content_at("b", "")),
+                (None, None)
+            );
         }
         // The backup has one of the two tablespaces, and one that was dropped since. A third belongs to another
         // cluster.
@@ -468,7 +483,10 @@ mod tests {
         let leftover_dirs = install_staged(&staging_dir, STAGING_NAME, 15).expect("settled");
         assert_eq!(leftover_dirs, [fixture.at(&staging_name)]);
         assert_eq!(fixture.content_at("a", ""), text("copied"));
-        assert_eq!(list_tablespaces(&staging_dir).expect("read")[0].location, fixture.at("a"));
+        assert_eq!(
+            list_tablespaces(&staging_dir).expect("read")[0].location,
+            fixture.at("a")
+        );
         remove_unfinished(&staging_dir, STAGING_NAME, 15).expect("removed");
         assert_eq!(
             fixture.content_at("a", ""),

@@ -1,6 +1,6 @@
 //! Checks that the file systems allow a data directory to be created or replaced.
 
-use crate::data_directory::tablespaces::{version_dir, list_tablespaces};
+use crate::data_directory::tablespaces::{list_tablespaces, version_dir};
 use crate::{Instance, PgError};
 use agent_core::units::Size;
 use std::collections::BTreeMap;

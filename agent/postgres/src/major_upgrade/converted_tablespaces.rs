@@ -3,8 +3,8 @@
 //! The version directories of both major versions share each tablespace location. A copy that is converted next to its
 //! running server uses a subdirectory of each location until the conversion is complete.
 
-use crate::data_directory::set_aside::{unused_path, remove_tree};
-use crate::data_directory::tablespaces::{Tablespace, rename, version_dir, list_tablespaces, with_suffix};
+use crate::data_directory::set_aside::{remove_tree, unused_path};
+use crate::data_directory::tablespaces::{Tablespace, list_tablespaces, rename, version_dir, with_suffix};
 use crate::{Instance, PgError};
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,9 @@ fn newer_tablespace(data_dir: &Path, copy: &Path) -> Result<Option<PathBuf>, PgE
         let found = copied.iter().find(|copied| copied.link.file_name() == name);
         found.is_some_and(|copied| copied.location == tablespace.location.join(COPY_SUBDIR))
     };
-    let newer = list_tablespaces(data_dir)?.into_iter().find(|tablespace| !has_separate_copy(tablespace));
+    let newer = list_tablespaces(data_dir)?
+        .into_iter()
+        .find(|tablespace| !has_separate_copy(tablespace));
     Ok(newer.map(|tablespace| tablespace.location))
 }
 
@@ -31,7 +33,11 @@ impl Instance {
         let tablespaces = list_tablespaces(&self.config().data_dir)?;
         let mapped = tablespaces.iter().map(|tablespace| {
             let copy = tablespace.location.join(COPY_SUBDIR);
-            format!("--tablespace-mapping={}={}", text(&tablespace.location), text(&copy))
+            format!(
+                "--tablespace-mapping={}={}",
+                text(&tablespace.location),
+                text(&copy)
+            )
         });
         Ok(mapped.collect())
     }
@@ -61,7 +67,11 @@ impl Instance {
     /// interruption.
     pub(crate) fn install_converted_tablespaces(&self, data_path: &Path, major: u32) -> Result<(), PgError> {
         for tablespace in list_tablespaces(data_path)? {
-            let Some(location) = tablespace.location.parent().filter(|_| tablespace.location.ends_with(COPY_SUBDIR)) else {
+            let Some(location) = tablespace
+                .location
+                .parent()
+                .filter(|_| tablespace.location.ends_with(COPY_SUBDIR))
+            else {
                 continue;
             };
             let new_link = with_suffix(&tablespace.link, ".pgctl-new");

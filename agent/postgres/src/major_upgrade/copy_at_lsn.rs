@@ -70,7 +70,8 @@ impl Instance {
         let start = control("start").arg("--no-wait").arg("--log").arg(&log);
         self.run(start, |_| false).await?;
         let begun = Instant::now();
-        let target = pg_client::Target::socket(&copy, port, &config.superuser).with("dbname", TEMPLATE_DATABASE);
+        let target =
+            pg_client::Target::socket(&copy, port, &config.superuser).with("dbname", TEMPLATE_DATABASE);
         let (action, sql) = ("check the recovery of the copy", "SELECT pg_is_in_recovery()");
         loop {
             if let Ok(session) = Session::open(&target, "the copy".to_owned(), START_TIMEOUT).await

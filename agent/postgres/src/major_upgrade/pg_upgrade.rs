@@ -199,7 +199,8 @@ impl Instance {
     pub async fn convert_copy(&self, successor: &Successor) -> Result<(), PgError> {
         let dir = successor.converting_dir();
         rename(&successor.empty_dir(), &dir)?;
-        self.pg_upgrade(successor, &successor.copy_dir(), &dir, &[]).await?;
+        self.pg_upgrade(successor, &successor.copy_dir(), &dir, &[])
+            .await?;
         self.install_converted_tablespaces(&dir, successor.major)?;
         self.finish_conversion(successor)?;
         // The copy is no longer needed.
@@ -320,7 +321,10 @@ impl Instance {
     /// as having an empty disk, and another one takes over.
     fn recover_old_data_dir(&self, successor: &Successor) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
-        let (control, renamed_control) = (data_dir.join("global/pg_control"), data_dir.join(RENAMED_CONTROL_FILE));
+        let (control, renamed_control) = (
+            data_dir.join("global/pg_control"),
+            data_dir.join(RENAMED_CONTROL_FILE),
+        );
         let swap_marker = data_dir.join(SWAP_MARKER);
         match renamed_control.exists() && !control.exists() {
             true if swap_marker.exists() => {
@@ -464,7 +468,11 @@ fn report_details(dir: &Path) -> String {
     }
     for list in entries(newest).filter(|path| path.extension().is_some_and(|suffix| suffix == "txt")) {
         let text = os_account::read_log(&list, 0).unwrap_or_default();
-        for line in text.lines().filter(|line| !line.trim().is_empty()).take(MAX_REPORT_LINES) {
+        for line in text
+            .lines()
+            .filter(|line| !line.trim().is_empty())
+            .take(MAX_REPORT_LINES)
+        {
             details.push_str(" | ");
             details.push_str(line.trim());
         }

@@ -2,8 +2,8 @@
 
 use crate::configuration::conf_text::{quote_setting, sql_literal};
 use crate::configuration::external_config::{portable_settings, render_imported};
-use crate::data_directory::set_aside::remove_tree;
 use crate::data_directory::durable_file;
+use crate::data_directory::set_aside::remove_tree;
 use crate::major_upgrade::inherit_config::{operator_files, write_operator_file};
 use crate::processes::program::Program;
 use crate::{Instance, PgError, Successor, TreeKiller};
@@ -96,8 +96,10 @@ impl Instance {
         self.run(new_program("postgres").arg("--describe-config"), describe)
             .await?;
         let (directory, minimums) = (temp_dir.to_owned(), minimums.clone());
-        self.run_blocking(move |instance| instance.configure_rehearsal(&directory, &known_parameters, &minimums))
-            .await?;
+        self.run_blocking(move |instance| {
+            instance.configure_rehearsal(&directory, &known_parameters, &minimums)
+        })
+        .await?;
         let start = new_program("pg_ctl")
             .arg("start")
             .arg("--wait")
@@ -133,7 +135,10 @@ impl Instance {
             &user,
             "--file",
         ];
-        let load = load.into_iter().fold(new_program("psql"), Program::arg).arg(&script);
+        let load = load
+            .into_iter()
+            .fold(new_program("psql"), Program::arg)
+            .arg(&script);
         let exists = format!("role \"{}\" already exists", config.superuser);
         let mut errors = Vec::new();
         let collect = |line: &str| {
@@ -159,7 +164,9 @@ impl Instance {
         }
         let main = data_dir.join("postgresql.conf");
         let mut settings = portable_settings(&main);
-        let managed = self.last_conf().map(|conf| self.operator_settings(&conf).parameters);
+        let managed = self
+            .last_conf()
+            .map(|conf| self.operator_settings(&conf).parameters);
         settings.extend(
             managed
                 .into_iter()
@@ -189,7 +196,8 @@ impl Instance {
             if !temp_dir.exists() {
                 return Ok(());
             }
-            let killer = TreeKiller::for_server("rehearsal", &instance.config().node_name, &temp_dir, &temp_dir);
+            let killer =
+                TreeKiller::for_server("rehearsal", &instance.config().node_name, &temp_dir, &temp_dir);
             killer.kill(KILL_TIMEOUT).map_err(|failed| PgError::Unusable {
                 path: temp_dir.clone(),
                 why: failed.to_string(),

@@ -64,8 +64,8 @@ impl Account {
             )));
         }
         os_account::register(&user).map_err(|error| invalid(error.to_string()))?;
-        let c_name =
-            CString::new(user.name.as_str()).map_err(|_| invalid("the name contains a NUL byte".to_owned()))?;
+        let c_name = CString::new(user.name.as_str())
+            .map_err(|_| invalid("the name contains a NUL byte".to_owned()))?;
         let groups = getgrouplist(&c_name, user.gid).unwrap_or_else(|_| vec![user.gid]);
         Ok(Account {
             uid: user.uid,

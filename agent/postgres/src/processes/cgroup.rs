@@ -161,7 +161,9 @@ fn parse_mounts(mountinfo: &str) -> Option<Mount> {
         let (mount_point, source) = line.split_once(" - ")?;
         let mut fields = mount_point.split(' ').skip(3).map(unescape).map(PathBuf::from);
         let (root, mount_point) = (fields.next()?, fields.next()?);
-        source.starts_with("cgroup2 ").then_some(Mount { mount_point, root })
+        source
+            .starts_with("cgroup2 ")
+            .then_some(Mount { mount_point, root })
     })
 }
 

@@ -1,13 +1,13 @@
-//! Which servers a fence has to look for: kept in the agent's state directory, so that its next life looks for the same.
+//! Records in the state directory which servers a fence must search for, so that the next agent finds the same ones.
 //!
-//! The place of the data directory is no identity: it can be renamed under a running server, and another one can take
-//! its place. The folder itself is one. PostgreSQL's processes never leave it, so its number is not given to another
-//! one before the last of them has ended. After that, the birth time tells the two apart.
+//! The data directory's path is not an identity: the directory can be renamed under a running server, and another can
+//! take its place. Its inode is one. PostgreSQL's processes never leave the directory, so the inode is not reused before
+//! the last of them has exited. After that, the birth time distinguishes the two directories.
 
 use crate::processes::cgroup::Cgroup;
 use crate::processes::proc_table::{DirId, Process};
-use agent_ports::durable;
 use agent_ports::checksummed::{self, Checksummed};
+use agent_ports::durable;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};

@@ -7,9 +7,9 @@
 //! it.
 
 use crate::processes::cgroup::Cgroup;
+use crate::processes::kill_target::KillTarget;
 use crate::processes::pidfd;
 use crate::processes::proc_table::Process;
-use crate::processes::kill_target::KillTarget;
 use agent_core::sabotage::Rule;
 use agent_ports::hardening;
 use nix::sys::signal::Signal;
@@ -105,7 +105,8 @@ impl TreeKiller {
     #[must_use]
     pub fn is_only_finishing(&self) -> bool {
         let remaining = self.target.processes();
-        self.target.is_identified() && remaining.is_ok_and(|remaining| !remaining.iter().any(Process::answers_clients))
+        self.target.is_identified()
+            && remaining.is_ok_and(|remaining| !remaining.iter().any(Process::answers_clients))
     }
 
     /// Reloads the server's identity, and returns how many processes a kill would affect.
@@ -131,7 +132,11 @@ impl TreeKiller {
             if found.as_ref().is_ok_and(Vec::is_empty) {
                 self.target.groups().iter().for_each(Cgroup::remove_if_empty);
                 let took = begun.elapsed();
-                return Ok(KillReport { killed, signaled_after, took });
+                return Ok(KillReport {
+                    killed,
+                    signaled_after,
+                    took,
+                });
             }
             // The postmaster comes first, so that it forks nothing more. The next scan finds anything that its children
             // forked meanwhile.

@@ -1,7 +1,7 @@
 //! Starts the postmaster detached from the agent, adopts a running one, and detects its exit.
 
-use crate::processes::proc_table::{DirId, Process, find_postmaster, is_postmaster};
 use crate::processes::kill_target::KillTarget;
+use crate::processes::proc_table::{DirId, Process, find_postmaster, is_postmaster};
 use crate::{Instance, PgError, ServerConf, processes::pidfd};
 use agent_core::pg::relevant_lines;
 use agent_core::redact;
@@ -128,7 +128,10 @@ impl ServerProcess {
             started,
         });
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&postmaster));
-        *self.last_unexpected_exit.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self
+            .last_unexpected_exit
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = None;
         self.target.set_postmaster(Some(pid));
         self.sender.send_replace(Some(pid));
         let process = Arc::clone(self);
@@ -150,7 +153,10 @@ impl ServerProcess {
                 Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was terminated by {signal}"),
                 _ => "the server exited unexpectedly".to_owned(),
             };
-            *self.last_unexpected_exit.lock().unwrap_or_else(PoisonError::into_inner) = Some(description);
+            *self
+                .last_unexpected_exit
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner) = Some(description);
             let ran_long_enough = postmaster
                 .started
                 .is_none_or(|started| started.elapsed() > MIN_UPTIME);
@@ -206,7 +212,12 @@ impl Instance {
     }
 
     /// Records the server's identity durably, so that later agents can fence it.
-    pub(crate) async fn record_identity(&self, pid: i32, is_only_server: bool, within: Duration) -> std::io::Result<()> {
+    pub(crate) async fn record_identity(
+        &self,
+        pid: i32,
+        is_only_server: bool,
+        within: Duration,
+    ) -> std::io::Result<()> {
         let target = Arc::clone(self.target());
         let task = tokio::task::spawn_blocking(move || match Process::read(pid) {
             Some(process) => target.record_server(&process, is_only_server),
@@ -232,7 +243,10 @@ impl Instance {
         let instance = self.clone();
         tokio::spawn(async move {
             while instance.process().pid() == Some(pid)
-                && instance.record_identity(pid, false, RECORD_TIMEOUT).await.is_err()
+                && instance
+                    .record_identity(pid, false, RECORD_TIMEOUT)
+                    .await
+                    .is_err()
             {
                 tokio::time::sleep(RECORD_TIMEOUT).await;
             }

@@ -247,7 +247,8 @@ pub fn find_postmaster(data_dir: DirId) -> Option<Process> {
 
 /// Whether `process` is alive and the postmaster of `data_dir`.
 pub fn is_postmaster(process: &Process, data_dir: DirId) -> bool {
-    let is_candidate = |process: &Process| process.is_alive() && process.serves(data_dir) && !process.is_backend();
+    let is_candidate =
+        |process: &Process| process.is_alive() && process.serves(data_dir) && !process.is_backend();
     // A child that was just forked still has its parent's command line.
     is_candidate(process) && !Process::read(process.parent).is_some_and(|parent| is_candidate(&parent))
 }
@@ -309,8 +310,7 @@ mod tests {
         };
         assert!(born_at(Some(5)).matches(&born_at(Some(5))));
         assert!(!born_at(Some(5)).matches(&born_at(Some(6))));
-        let released: DirId =
-            serde_json::from_str(r#"{"device":1,"inode":2}"#).expect("the format of 0.3.0");
+        let released: DirId = serde_json::from_str(r#"{"device":1,"inode":2}"#).expect("the format of 0.3.0");
         assert!(released.matches(&born_at(Some(6))));
         assert!(!released.matches(&DirId { inode: 3, ..released }));
     }

@@ -104,7 +104,10 @@ impl Instance {
             command.current_dir(dir);
         }
         let mut command = tokio::process::Command::from(command);
-        let mut child = command.kill_on_drop(true).spawn().map_err(process_error("start"))?;
+        let mut child = command
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(process_error("start"))?;
         // The command holds the write end of the pipe, which must be closed for the output to end.
         drop(command);
         let mut reader =
@@ -113,7 +116,10 @@ impl Instance {
         let mut output = String::new();
         let mut buffer = vec![0; 8192];
         loop {
-            let length = reader.read(&mut buffer).await.map_err(process_error("read from"))?;
+            let length = reader
+                .read(&mut buffer)
+                .await
+                .map_err(process_error("read from"))?;
             for line in lines.feed(&buffer[..length]) {
                 if progress(&line) {
                     continue;

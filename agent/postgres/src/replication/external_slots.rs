@@ -33,7 +33,11 @@ impl Instance {
     pub(crate) fn record_external_slots(&self, present: Option<&[SlotView]>) -> Result<(), PgError> {
         // Mark them now: once this server is a standby, they are copies of the next primary's slots, and are dropped
         // with those.
-        for slot in present.unwrap_or_default().iter().filter(|slot| is_external(slot)) {
+        for slot in present
+            .unwrap_or_default()
+            .iter()
+            .filter(|slot| is_external(slot))
+        {
             self.ensure_marked_as_copy(&slot.name)?;
         }
         let restart_lsn = |slot: &SlotView| Some((slot.name.clone(), slot.restart_lsn?));
@@ -84,7 +88,9 @@ impl Instance {
             }
         }
         let inactive = present.iter().filter(|slot| is_external(slot) && !slot.active);
-        for slot in inactive.filter(|slot| !primary_slots.contains_key(&slot.name) && is_copy(data_dir, &slot.name)) {
+        for slot in
+            inactive.filter(|slot| !primary_slots.contains_key(&slot.name) && is_copy(data_dir, &slot.name))
+        {
             tracing::info!(
                 slot = slot.name,
                 "the replication slot no longer exists on the primary"

@@ -5,8 +5,8 @@
 use crate::Instance;
 use crate::configuration::owned_settings::STANDBY_CLUSTER_PARAMETER;
 use agent_core::cluster::SourceSite;
-use agent_core::site_handover::{RemoteServer, RemoteState};
 use agent_core::pg::{Position, SystemId, TimelineId};
+use agent_core::site_handover::{RemoteServer, RemoteState};
 use futures::future::join_all;
 use pg_client::{Error, Target};
 use std::io;

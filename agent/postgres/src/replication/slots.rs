@@ -52,7 +52,10 @@ impl Instance {
         let positions = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END, \
                     CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END";
         let positions = session.rows(ACTION, positions, SQL_TIMEOUT).await?;
-        let mut positions = positions.into_iter().flatten().map(|end| end?.parse::<Lsn>().ok());
+        let mut positions = positions
+            .into_iter()
+            .flatten()
+            .map(|end| end?.parse::<Lsn>().ok());
         let (replayed, written) = (positions.next().flatten(), positions.next().flatten());
         let mut present = read_physical_slots(&session).await?;
         self.record_external_slots(replayed.is_none().then_some(&present))?;
@@ -67,7 +70,9 @@ impl Instance {
         present.retain(|slot| slot.active || !slot.lost);
         for (name, position) in wanted {
             match present.iter().find(|slot| slot.name == *name) {
-                None => call_function(&session, "pg_create_physical_replication_slot", &[name], ", true").await?,
+                None => {
+                    call_function(&session, "pg_create_physical_replication_slot", &[name], ", true").await?
+                }
                 Some(slot) => {
                     let target = (*position)
                         .min(replayed.or(written))
@@ -137,7 +142,9 @@ pub(crate) async fn call_function(
 async fn read_physical_slots(session: &Session) -> Result<Vec<SlotView>, PgError> {
     let sql = "SELECT slot_name, active, restart_lsn, coalesce(wal_status = 'lost', false), \
                xmin IS NOT NULL FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary ORDER BY slot_name";
-    let rows = session.rows("read the replication slots", sql, SQL_TIMEOUT).await?;
+    let rows = session
+        .rows("read the replication slots", sql, SQL_TIMEOUT)
+        .await?;
     let views = rows.into_iter().filter_map(|row| {
         let [name, active, restart_lsn, lost, holds_xmin] = <[Option<String>; 5]>::try_from(row).ok()?;
         Some(SlotView {

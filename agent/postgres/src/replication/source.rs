@@ -73,7 +73,11 @@ impl Instance {
     }
 
     /// Connects to the source and waits until its control file is on the timeline that it writes.
-    pub(crate) async fn inspect_rewind_source(&self, from: &Upstream, ours: SystemId) -> Result<RewindSource, PgError> {
+    pub(crate) async fn inspect_rewind_source(
+        &self,
+        from: &Upstream,
+        ours: SystemId,
+    ) -> Result<RewindSource, PgError> {
         let session = self.open_source(from).await?;
         self.check_system_id(&session, from, ours).await?;
         let timeline = checkpointed_timeline(&session).await?;
@@ -125,10 +129,19 @@ impl Instance {
         Session::open_classifying(&target, to, SQL_TIMEOUT, from.outside).await
     }
 
-    async fn check_system_id(&self, session: &Session, from: &Upstream, ours: SystemId) -> Result<(), PgError> {
+    async fn check_system_id(
+        &self,
+        session: &Session,
+        from: &Upstream,
+        ours: SystemId,
+    ) -> Result<(), PgError> {
         let sql = "SELECT system_identifier FROM pg_control_system()";
         let text = session
-            .text("read the system identifier of the source server", sql, SQL_TIMEOUT)
+            .text(
+                "read the system identifier of the source server",
+                sql,
+                SQL_TIMEOUT,
+            )
             .await?;
         let theirs = text
             .and_then(|text| text.parse::<i64>().ok())

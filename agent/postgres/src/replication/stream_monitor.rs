@@ -4,11 +4,13 @@ use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::parse_settings;
 use crate::data_directory::control_file::ControlData;
 use crate::processes::proc_table::Process;
-use crate::replication::upstream_probe::{Findings, DiagnosisRequest};
+use crate::replication::upstream_probe::{DiagnosisRequest, Findings};
 use crate::sql::status_query::{StatusRow, parse_upstream};
 use crate::{Instance, wal::wal_files};
-use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis, ReplayProgress, UpstreamSlotState};
 use agent_core::pg::{Position, TimelineId};
+use agent_core::streaming_diagnosis::{
+    ReplayProgress, StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState,
+};
 use agent_core::view::{Server, Upstream};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -127,13 +129,21 @@ fn limits_below_primary(row: &StatusRow, control: Option<&ControlData>) -> Vec<S
     };
     let primary_limits = control.limits;
     let pairs = [
-        ("max_connections", limits.max_connections, primary_limits.max_connections),
+        (
+            "max_connections",
+            limits.max_connections,
+            primary_limits.max_connections,
+        ),
         (
             "max_worker_processes",
             limits.max_worker_processes,
             primary_limits.max_worker_processes,
         ),
-        ("max_wal_senders", limits.max_wal_senders, primary_limits.max_wal_senders),
+        (
+            "max_wal_senders",
+            limits.max_wal_senders,
+            primary_limits.max_wal_senders,
+        ),
         (
             "max_prepared_transactions",
             limits.max_prepared_transactions,
@@ -169,11 +179,20 @@ impl Instance {
         let mut state = self.memory().stream_monitor().lock();
         let upstream_config = match &standby_status {
             Some(standby_status) => standby_status.upstream_config.clone(),
-            None => state.upstream_config.clone().filter(|_| state.postmaster == postmaster),
+            None => state
+                .upstream_config
+                .clone()
+                .filter(|_| state.postmaster == postmaster),
         }?;
         state.reset_unless_same(postmaster, &upstream_config);
-        let streams = standby_status.as_ref().map_or(state.receiver_is_streaming, |standby_status| standby_status.streams);
-        let is_stalled = state.not_streaming_for(streams).is_some_and(|is_stalled| is_stalled >= DIAGNOSE_AFTER);
+        let streams = standby_status
+            .as_ref()
+            .map_or(state.receiver_is_streaming, |standby_status| {
+                standby_status.streams
+            });
+        let is_stalled = state
+            .not_streaming_for(streams)
+            .is_some_and(|is_stalled| is_stalled >= DIAGNOSE_AFTER);
         let is_starting = state
             .starting_for(from.is_none())
             .is_some_and(|is_starting| is_starting >= DIAGNOSE_AFTER);
@@ -195,7 +214,9 @@ impl Instance {
                 upstream: upstream_config.upstream.clone(),
                 slot: upstream_config.slot.clone(),
                 from: from.or(replays.map(|(segment, _)| segment)),
-                server_version: standby_status.as_ref().map(|standby_status| standby_status.server_version),
+                server_version: standby_status
+                    .as_ref()
+                    .map(|standby_status| standby_status.server_version),
             };
             tokio::spawn(self.clone().run_diagnosis(postmaster, upstream_config, request));
         }
@@ -217,7 +238,12 @@ impl Instance {
         })
     }
 
-    async fn run_diagnosis(self, postmaster: i32, upstream_config: UpstreamConfig, request: DiagnosisRequest) {
+    async fn run_diagnosis(
+        self,
+        postmaster: i32,
+        upstream_config: UpstreamConfig,
+        request: DiagnosisRequest,
+    ) {
         let found = self.diagnose_streaming(request).await;
         if let Some(cause) = cause(&found) {
             tracing::info!(upstream = %upstream_config.upstream.host, found = cause, "the standby is not streaming");
@@ -234,7 +260,11 @@ impl Instance {
     async fn inspect_startup_process(&self, postmaster: i32) {
         {
             let mut state = self.memory().stream_monitor().lock();
-            if state.postmaster == postmaster && state.titles_read_at.is_some_and(|at| at.elapsed() < TITLE_INTERVAL) {
+            if state.postmaster == postmaster
+                && state
+                    .titles_read_at
+                    .is_some_and(|at| at.elapsed() < TITLE_INTERVAL)
+            {
                 return;
             }
             state.titles_read_at = Some(Instant::now());
@@ -244,7 +274,11 @@ impl Instance {
             let processes = instance.target().processes().ok()?;
             let titles: Vec<String> = processes.iter().map(Process::title).collect();
             let receiver_is_streaming = titles.iter().any(|title| title.contains("walreceiver streaming"));
-            Some((instance.configured_upstream()?, receiver_is_streaming, instance.segment_in(&titles)))
+            Some((
+                instance.configured_upstream()?,
+                receiver_is_streaming,
+                instance.segment_in(&titles),
+            ))
         });
         let Some((upstream_config, receiver_is_streaming, segment)) = inspection.await.flatten() else {
             return;
@@ -294,7 +328,9 @@ fn cause(found: &Findings) -> Option<String> {
     Some(match found.answer.as_ref()? {
         UpstreamAnswer::Unreachable { why } => format!("could not connect to the upstream: {why}"),
         UpstreamAnswer::Refused { why, .. } => format!("the upstream rejected the connection: {why}"),
-        UpstreamAnswer::Foreign { system_id } => format!("the upstream has another system identifier: {system_id}"),
+        UpstreamAnswer::Foreign { system_id } => {
+            format!("the upstream has another system identifier: {system_id}")
+        }
         UpstreamAnswer::WalRemoved { file, .. } => format!("the upstream has removed WAL segment {file}"),
         UpstreamAnswer::Unwilling { why, .. } => format!("the upstream could not start streaming: {why}"),
         UpstreamAnswer::Left { at } => format!("the upstream's timeline history diverged at {at}"),

@@ -6,8 +6,8 @@ use crate::configuration::owned_settings::RESTORE_COMMAND_RELOAD_VERSION;
 use crate::processes::binaries::Binaries;
 use crate::replication::walsender::{WalSenderError, Walsender};
 use crate::{Instance, wal::wal_files};
-use agent_core::streaming_diagnosis::{UpstreamAnswer, OutdatedBinaries, UpstreamSlotState};
 use agent_core::pg::{Lsn, Position, SystemId, TimelineHistory, TimelineId};
+use agent_core::streaming_diagnosis::{OutdatedBinaries, UpstreamAnswer, UpstreamSlotState};
 use agent_core::view::Upstream;
 use std::process::Stdio;
 use std::time::Duration;
@@ -128,7 +128,13 @@ impl Instance {
             // On this version, a standby has no `restore_command` while it follows an upstream.
             Some(_) => return Some(false),
             // Only the server runs the operator's command, and its failure does not prove that the file is missing.
-            None if self.last_operator_settings().parameters.contains_key("restore_command") => return None,
+            None if self
+                .last_operator_settings()
+                .parameters
+                .contains_key("restore_command") =>
+            {
+                return None;
+            }
             None => return Some(false),
         };
         let temp_path = self.config().state_dir.join("sought.wal");
@@ -179,7 +185,10 @@ impl Instance {
         let (dir, data_dir) = (self.binaries().dir().to_owned(), self.config().data_dir.clone());
         let task = tokio::task::spawn_blocking(move || Binaries::find(Some(&dir), &data_dir));
         let installed = task.await.ok()?.ok()?.version_num();
-        (installed != server_version).then_some(OutdatedBinaries { runs: server_version, installed })
+        (installed != server_version).then_some(OutdatedBinaries {
+            runs: server_version,
+            installed,
+        })
     }
 }
 

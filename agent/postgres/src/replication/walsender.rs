@@ -70,7 +70,12 @@ impl Walsender {
     /// # Errors
     ///
     /// Fails if the server rejects the request, or fails to read that WAL.
-    pub async fn try_streaming(mut self, start: Lsn, timeline: TimelineId, has_wal: bool) -> Result<(), WalSenderError> {
+    pub async fn try_streaming(
+        mut self,
+        start: Lsn,
+        timeline: TimelineId,
+        has_wal: bool,
+    ) -> Result<(), WalSenderError> {
         self.query(&format!("START_REPLICATION PHYSICAL {start} TIMELINE {timeline}"))
             .await?;
         loop {

@@ -21,7 +21,9 @@ impl Instance {
     #[must_use]
     pub fn admits_clients(&self) -> Option<bool> {
         let running = self.process().pid();
-        let confirmed = self.confirmed().filter(|confirmed| Some(confirmed.postmaster) == running)?;
+        let confirmed = self
+            .confirmed()
+            .filter(|confirmed| Some(confirmed.postmaster) == running)?;
         Some(!confirmed.conf.refuse_clients)
     }
 
@@ -32,7 +34,8 @@ impl Instance {
     pub(crate) async fn terminate_clients(&self) -> Result<(), PgError> {
         let begun = Instant::now();
         let postmaster = self.process().pid().and_then(Process::read);
-        let existing_children: Vec<Process> = postmaster.map(|process| process.children()).unwrap_or_default();
+        let existing_children: Vec<Process> =
+            postmaster.map(|process| process.children()).unwrap_or_default();
         let sql = self.terminate_clients_sql();
         loop {
             let rows = self.control_rows(ACTION, &sql, TERMINATION_TIMEOUT).await?;

@@ -25,7 +25,9 @@ impl Instance {
     /// then includes the end of its log.
     pub async fn start(&self, conf: &ServerConf) -> Result<(), PgError> {
         let mut result = self.start_inner(conf).await;
-        if matches!(result, Err(PgError::StartFailed { .. })) && self.disable_rejected_settings_async(conf).await? {
+        if matches!(result, Err(PgError::StartFailed { .. }))
+            && self.disable_rejected_settings_async(conf).await?
+        {
             result = self.start_inner(conf).await;
         }
         self.record_result(result)
@@ -96,8 +98,12 @@ impl Instance {
         };
         match self.condition() {
             DataDirCondition::Usable => {}
-            DataDirCondition::Absent => return Err(unusable(crate::data_directory::data_dir::NO_DATA.to_owned())),
-            DataDirCondition::HalfRewound(why) | DataDirCondition::Unusable(why) => return Err(unusable(why)),
+            DataDirCondition::Absent => {
+                return Err(unusable(crate::data_directory::data_dir::NO_DATA.to_owned()));
+            }
+            DataDirCondition::HalfRewound(why) | DataDirCondition::Unusable(why) => {
+                return Err(unusable(why));
+            }
         }
         self.kill_leftover_processes()?;
         self.remove_stale_locks()?;
@@ -121,7 +127,11 @@ impl Instance {
     /// Kills the processes of an earlier server whose postmaster has exited or whose data directory was moved. They can
     /// no longer be controlled, but could still commit.
     pub(crate) fn kill_leftover_processes(&self) -> Result<(), PgError> {
-        if self.target().processes().is_ok_and(|processes| processes.is_empty()) {
+        if self
+            .target()
+            .processes()
+            .is_ok_and(|processes| processes.is_empty())
+        {
             return Ok(());
         }
         if let Some(why) = self.foreign_server_reason() {

@@ -145,7 +145,9 @@ impl Instance {
         if self.query_status(SQL_TIMEOUT).await?.replay != status.replay {
             return Ok(Vec::new());
         }
-        let terminated = self.control_values(ACTION, TERMINATE_READERS, SQL_TIMEOUT).await?;
+        let terminated = self
+            .control_values(ACTION, TERMINATE_READERS, SQL_TIMEOUT)
+            .await?;
         let waiting = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
         // The startup process sleeps for up to a second between its checks, unless a signal wakes it.
         self.signal_children(

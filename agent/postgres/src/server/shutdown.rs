@@ -17,7 +17,8 @@ const SLOW_POLL: Duration = Duration::from_millis(50);
 /// PostgreSQL writes its shutdown checkpoint only after every logical consumer has confirmed all changes. A consumer
 /// that is disconnected instead resumes from its slot.
 const CONSUMER_GRACE: Duration = Duration::from_millis(150);
-const CONSUMER_PIDS_SQL: &str = "SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical'";
+const CONSUMER_PIDS_SQL: &str =
+    "SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical'";
 /// How long a shutdown may stall before the remaining sessions are assumed to be the cause.
 const SESSION_GRACE: Duration = Duration::from_secs(2);
 /// How long the processes may take to exit after each of SIGQUIT and SIGKILL.
@@ -43,7 +44,9 @@ impl Instance {
     /// As for [`Instance::stop`], but sooner if a client's backend does not exit.
     pub async fn stop_for_switchover(&self, stall: Duration) -> Result<Stopped, PgError> {
         // Consumers that are missed here are disconnected once the shutdown stalls.
-        let consumers = self.control_values(ACTION, CONSUMER_PIDS_SQL, CONSUMER_GRACE).await;
+        let consumers = self
+            .control_values(ACTION, CONSUMER_PIDS_SQL, CONSUMER_GRACE)
+            .await;
         self.stop_with(StopMode::Fast, stall, Some(consumers.unwrap_or_default()))
             .await
     }
@@ -59,8 +62,12 @@ impl Instance {
         let Some(postmaster) = self.process().current() else {
             return self.stopped();
         };
-        let shutdown_is_recorded =
-            || Ok::<bool, PgError>(self.control_data()?.is_some_and(|control| records_shutdown(&control)));
+        let shutdown_is_recorded = || {
+            Ok::<bool, PgError>(
+                self.control_data()?
+                    .is_some_and(|control| records_shutdown(&control)),
+            )
+        };
         // A server that is still starting up has not yet marked the control file as in use.
         let can_return_early = !shutdown_is_recorded()? && mode == StopMode::Fast;
         postmaster.set_stopping();

@@ -96,8 +96,16 @@ impl PersistentSession {
         }
         self.open_to.store(0, Ordering::SeqCst);
         let session = match self.database {
-            Some(database) => instance.agent_session(database, &SESSION_SETTINGS, NO_TIMEOUT).await?,
-            None => instance.session_with_default_access(&SESSION_SETTINGS, NO_TIMEOUT).await?,
+            Some(database) => {
+                instance
+                    .agent_session(database, &SESSION_SETTINGS, NO_TIMEOUT)
+                    .await?
+            }
+            None => {
+                instance
+                    .session_with_default_access(&SESSION_SETTINGS, NO_TIMEOUT)
+                    .await?
+            }
         };
         self.open_to.store(postmaster, Ordering::SeqCst);
         Ok(slot.insert(Connected {

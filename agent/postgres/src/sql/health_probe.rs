@@ -184,7 +184,9 @@ impl Instance {
             Err(PgError::NotReady { .. }) => ProbeOutcome::NotApplicable,
             Err(error) if is_too_many_connections(&error) => ProbeOutcome::Answered,
             // A server that has not served its first session may still be starting.
-            Err(PgError::Connect { answered: false, .. }) if !self.has_served(pid) => ProbeOutcome::NotApplicable,
+            Err(PgError::Connect { answered: false, .. }) if !self.has_served(pid) => {
+                ProbeOutcome::NotApplicable
+            }
             Err(error) => ProbeOutcome::NoResponse(error.to_string()),
         }
     }

@@ -8,7 +8,8 @@ use crate::sql::session::{NO_TIMEOUT, Session};
 
 const ACTION: &str = "create the agent's sequences";
 /// Takes an advisory lock, because `IF NOT EXISTS` does not see what another session is about to commit.
-const BEGIN_SQL: &str = "SET TRANSACTION READ WRITE; SELECT pg_advisory_xact_lock(hashtextextended('pgctl', 0))";
+const BEGIN_SQL: &str =
+    "SET TRANSACTION READ WRITE; SELECT pg_advisory_xact_lock(hashtextextended('pgctl', 0))";
 const CREATE_SQL: &str = "CREATE SCHEMA IF NOT EXISTS pgctl; CREATE SEQUENCE IF NOT EXISTS pgctl.epoch MINVALUE 0; \
     CREATE SEQUENCE IF NOT EXISTS pgctl.epoch_unix_us; CREATE SEQUENCE IF NOT EXISTS pgctl.pulse_unix_us";
 const VIEW_SQL: &str = "CREATE OR REPLACE VIEW pgctl.pulse AS \

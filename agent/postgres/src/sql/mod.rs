@@ -7,6 +7,6 @@ pub(crate) mod heartbeat;
 pub(crate) mod observe;
 pub(crate) mod roles;
 pub(crate) mod schema_server;
-pub(crate) mod temp_server;
 pub(crate) mod session;
 pub(crate) mod status_query;
+pub(crate) mod temp_server;

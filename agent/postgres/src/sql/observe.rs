@@ -2,23 +2,23 @@
 //!
 //! An ordinary observation takes at most about a second, whatever the state of the server and its disk.
 
+mod server_state;
+
 use crate::configuration::pending_restart::PendingRestart;
 use crate::data_directory::control_file::{ControlData, StandbyLimits};
 use crate::data_directory::data_dir::{DataDirCondition, inspect};
 use crate::data_directory::data_id::{self, DataIdentity};
-use crate::instance::ConfirmedConf;
+use crate::data_directory::rewind;
 use crate::processes::binary_updates::InstalledVersion;
 use crate::processes::proc_table::Process;
-use crate::replication::stream_monitor::{StandbyStatus, StreamMonitor};
 use crate::replication::external_slots::ExternalSlots;
+use crate::replication::stream_monitor::{StandbyStatus, StreamMonitor};
 use crate::sql::session::{NO_TIMEOUT, is_too_many_connections};
-use crate::sql::status_query::{STATUS_SQL, StatusRow, timeline_of_walfile, parse_upstream};
-use crate::{Instance, PgError, data_directory::rewind, wal::wal_files};
+use crate::sql::status_query::{STATUS_SQL, StatusRow};
+use crate::{Instance, PgError};
 use agent_core::ids::DataId;
-use agent_core::pg::{Position, TimelineHistory, TimelineId};
-use agent_core::view::{
-    MissingSlots, PgObservation, PrimaryView, Receiver, Server, StandbyConnection, StandbyView,
-};
+use agent_core::pg::{Position, TimelineId};
+use agent_core::view::{MissingSlots, PgObservation, Server};
 use futures::FutureExt;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -207,7 +207,10 @@ impl Instance {
             control: control.map(|control| control.file),
             version_num: self.version_num(),
             postmaster_pid: self.process().pid(),
-            trouble: self.last_error().or(unexpected_exit).or_else(|| self.login_error()),
+            trouble: self
+                .last_error()
+                .or(unexpected_exit)
+                .or_else(|| self.login_error()),
             pending_restart,
             without_effect: self
                 .memory()
@@ -238,7 +241,9 @@ impl Instance {
         let data_identity = self
             .with_disk_timeout(move || data_id::read(&instance.config().data_dir))
             .await;
-        data_identity.filter(|data_identity| data_identity.diverged.is_none())?.id
+        data_identity
+            .filter(|data_identity| data_identity.diverged.is_none())?
+            .id
     }
 
     /// Marks the data directory as diverged until it is rewound or replaced.
@@ -281,7 +286,10 @@ impl Instance {
             });
         }
         let instance = self.clone();
-        let position = self.with_disk_timeout(move || instance.position_of(&status)).await.flatten();
+        let position = self
+            .with_disk_timeout(move || instance.position_of(&status))
+            .await
+            .flatten();
         position.ok_or_else(|| PgError::Deadline {
             action,
             after: SERVER_TIMEOUT,
@@ -293,7 +301,10 @@ impl Instance {
     pub(crate) async fn query_status(&self, deadline: Duration) -> Result<StatusRow, PgError> {
         let begun = Instant::now();
         match self.query_status_once(deadline).await {
-            Err(PgError::Connect { .. }) => self.query_status_once(deadline.saturating_sub(begun.elapsed())).await,
+            Err(PgError::Connect { .. }) => {
+                self.query_status_once(deadline.saturating_sub(begun.elapsed()))
+                    .await
+            }
             result => result,
         }
     }
@@ -446,7 +457,11 @@ impl Instance {
             .control
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let mut last_identity = self.memory().data_identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_identity = self
+            .memory()
+            .data_identity
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         match observed {
             Some(observed) => {
                 *last = observed.control;
@@ -489,102 +504,6 @@ impl Instance {
             task.await.ok()
         };
         tokio::time::timeout(DISK_TIMEOUT, waiting).await.ok().flatten()
-    }
-
-    async fn interpret(&self, status: StatusRow) -> Server {
-        let instance = self.clone();
-        let unknown = Server::Unresponsive {
-            why: "the disk of the data directory is not responding".to_owned(),
-        };
-        self.with_disk_timeout(move || {
-            if status.standby {
-                instance.as_standby(status)
-            } else {
-                instance.as_primary(status)
-            }
-        })
-        .await
-        .unwrap_or(unknown)
-    }
-
-    /// A standby whose end of WAL is not known yet counts as starting. Reporting too low a position could lose an
-    /// acknowledged commit beyond it.
-    fn as_standby(&self, status: StatusRow) -> Server {
-        let Some(position) = self.position_of(&status) else {
-            return Server::Starting;
-        };
-        Server::Standby(StandbyView {
-            position,
-            replay: status.replay.unwrap_or_default(),
-            replay_age_ms: status.replay_age_ms,
-            upstream: status.conninfo.as_deref().and_then(parse_upstream),
-            receiver: status.receiver.map(|receiver| Receiver {
-                streaming: receiver.status.as_deref() == Some("streaming"),
-                latest_end: receiver.latest_end.unwrap_or_default(),
-            }),
-            replay_paused: status.paused.unwrap_or(false),
-        })
-    }
-
-    fn as_primary(&self, status: StatusRow) -> Server {
-        let changed = |confirmed: &ConfirmedConf| {
-            confirmed.conf.synchronous_standby_names != status.synchronous_standby_names
-        };
-        if self.confirmed().as_ref().is_some_and(changed) {
-            // The setting was changed externally. Force a reload, although the agent has nothing new to write.
-            self.set_confirmed(None);
-        }
-        let timeline = status
-            .walfile
-            .as_deref()
-            .and_then(timeline_of_walfile)
-            .unwrap_or_default();
-        let history = self.history(timeline).unwrap_or_else(|error| {
-            tracing::warn!(%timeline, %error, "could not read the primary's timeline history");
-            TimelineHistory {
-                timeline,
-                switches: Vec::new(),
-            }
-        });
-        Server::Primary(PrimaryView {
-            position: Position {
-                timeline,
-                lsn: status.flush.unwrap_or_default(),
-            },
-            history,
-            synchronous_standby_names: status.synchronous_standby_names,
-            standbys: status
-                .standbys
-                .unwrap_or_default()
-                .into_iter()
-                .map(StandbyConnection::from)
-                .collect(),
-            read_only: status.read_only,
-        })
-    }
-
-    /// Returns the end of a standby's durable WAL, or `None` until it has read all WAL that was on disk at its start.
-    fn position_of(&self, status: &StatusRow) -> Option<Position> {
-        let pid = self.process().pid()?;
-        if self.memory().caught_up.load(Ordering::SeqCst) != pid {
-            return None;
-        }
-        let lsn = status.receive.max(status.replay)?;
-        let data_dir = &self.config().data_dir;
-        let received = status.receiver.as_ref().and_then(|receiver| receiver.timeline);
-        let timeline = match received {
-            Some(timeline) => timeline,
-            None => {
-                let control = self.control_data().ok().flatten()?;
-                wal_files::newest_timeline_at(data_dir, lsn, control.segment_size)
-                    .unwrap_or(control.file.timeline)
-            }
-        };
-        // A copy that was started on this timeline may lack its history file. All its WAL is then on this timeline.
-        let owner = self
-            .history(timeline)
-            .map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
-        Some(self.with_partial_record(Position { timeline: owner, lsn }))
     }
 
     fn pending_restart(&self) -> Vec<String> {

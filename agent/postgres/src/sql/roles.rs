@@ -66,7 +66,9 @@ impl Instance {
         };
         self.reconfigure(&conf).await?;
         let session = self.session(&[], SQL_TIMEOUT).await?;
-        let standby = session.text(ACTION, "SELECT pg_is_in_recovery()", SQL_TIMEOUT).await?;
+        let standby = session
+            .text(ACTION, "SELECT pg_is_in_recovery()", SQL_TIMEOUT)
+            .await?;
         match standby.as_deref() {
             Some("f") => self.ensure_roles().await,
             _ => Ok(()),

@@ -19,7 +19,11 @@ const DUMP_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl SqlSession for Session {
     fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>> {
-        Box::pin(async move { self.query_without_timeout(sql).await.map_err(|error| sql_error(&error)) })
+        Box::pin(async move {
+            self.query_without_timeout(sql)
+                .await
+                .map_err(|error| sql_error(&error))
+        })
     }
 
     fn take_notices(&mut self) -> Vec<String> {
@@ -117,7 +121,12 @@ impl SchemaServer for Instance {
             let child = command.kill_on_drop(true).spawn().map_err(failed)?;
             let done = while_program_works(child.id(), DUMP_STALL_TIMEOUT, child.wait_with_output())
                 .await
-                .ok_or_else(|| format!("pg_dump made no progress for {}", HumanDuration(DUMP_STALL_TIMEOUT)))?
+                .ok_or_else(|| {
+                    format!(
+                        "pg_dump made no progress for {}",
+                        HumanDuration(DUMP_STALL_TIMEOUT)
+                    )
+                })?
                 .map_err(failed)?;
             if !done.status.success() {
                 let stderr = String::from_utf8_lossy(&done.stderr);

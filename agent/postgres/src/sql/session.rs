@@ -146,7 +146,8 @@ impl Session {
         sql: &str,
         deadline: Duration,
     ) -> Result<Statement, PgError> {
-        self.with_timeout(action, deadline, self.client.prepare(sql)).await
+        self.with_timeout(action, deadline, self.client.prepare(sql))
+            .await
     }
 
     pub async fn query_one(
@@ -161,7 +162,10 @@ impl Session {
     }
 
     /// Returns all rows as text, without a timeout and with the driver's error type.
-    pub async fn query_without_timeout(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, tokio_postgres::Error> {
+    pub async fn query_without_timeout(
+        &self,
+        sql: &str,
+    ) -> Result<Vec<Vec<Option<String>>>, tokio_postgres::Error> {
         let messages = self.client.simple_query(sql).await?;
         Ok(text_rows(messages))
     }

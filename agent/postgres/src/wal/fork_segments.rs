@@ -4,7 +4,7 @@
 //! is disconnected early, that file hides the WAL in the old timeline's file, and recovery without an upstream waits
 //! forever.
 
-use super::wal_files::{pg_wal_dir, history, parse_segment_name, segment_name};
+use super::wal_files::{history, parse_segment_name, pg_wal_dir, segment_name};
 use crate::PgError;
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::durable_file;

@@ -58,7 +58,13 @@ enum ArchiveStep {
 
 impl HistoryFileState {
     /// `ready`: the file's `.ready` status file exists.
-    fn advance(&mut self, timeline: TimelineId, ready: bool, archiver: ArchiverStats, now: Instant) -> ArchiveStep {
+    fn advance(
+        &mut self,
+        timeline: TimelineId,
+        ready: bool,
+        archiver: ArchiverStats,
+        now: Instant,
+    ) -> ArchiveStep {
         let archiver_works = self
             .rejected
             .is_none_or(|(_, archived)| archived != archiver.archived);
@@ -100,7 +106,11 @@ impl Instance {
         {
             return Ok(());
         }
-        let system = self.run_blocking(Instance::existing_control).await?.file.system_id;
+        let system = self
+            .run_blocking(Instance::existing_control)
+            .await?
+            .file
+            .system_id;
         let role = self.credentials().replication_user;
         let sql = format!(
             "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
@@ -254,7 +264,11 @@ mod tests {
 
     #[test]
     fn archive_outage_is_not_mistaken_for_a_duplicate() {
-        let (mut offer, mut archiver, mut now) = (HistoryFileState::default(), ArchiverStats::default(), Instant::now());
+        let (mut offer, mut archiver, mut now) = (
+            HistoryFileState::default(),
+            ArchiverStats::default(),
+            Instant::now(),
+        );
         for _ in 0..100 {
             reject(&mut offer, &mut archiver, now);
             now += RETRY_IDLE;
@@ -266,11 +280,18 @@ mod tests {
 
     #[test]
     fn repeatedly_rejected_file_is_assumed_archived() {
-        let (mut offer, mut archiver, now) = (HistoryFileState::default(), ArchiverStats::default(), Instant::now());
+        let (mut offer, mut archiver, now) = (
+            HistoryFileState::default(),
+            ArchiverStats::default(),
+            Instant::now(),
+        );
         for _ in 0..MAX_REJECTIONS {
             reject(&mut offer, &mut archiver, now);
             archiver.archived += 1;
         }
-        assert_eq!(offer.advance(SIX, false, archiver, now), ArchiveStep::AssumeArchived);
+        assert_eq!(
+            offer.advance(SIX, false, archiver, now),
+            ArchiveStep::AssumeArchived
+        );
     }
 }

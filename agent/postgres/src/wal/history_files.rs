@@ -113,7 +113,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(wal_files::pg_wal_dir(dir.path())).unwrap();
         let path = |id| wal_files::history_path(dir.path(), TimelineId(id));
-        let (old, new) = (TimelineHistory::PLACEHOLDER, TimelineHistory::PORTABLE_PLACEHOLDER);
+        let (old, new) = (
+            TimelineHistory::PLACEHOLDER,
+            TimelineHistory::PORTABLE_PLACEHOLDER,
+        );
         for (id, content) in [
             (3, old),
             (4, new),

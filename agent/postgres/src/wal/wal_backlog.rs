@@ -146,7 +146,9 @@ impl Instance {
         if waiting.is_empty() {
             return Ok(());
         }
-        let settings = self.run_blocking(|this| Ok(file_settings(this.data_dir()))).await?;
+        let settings = self
+            .run_blocking(|this| Ok(file_settings(this.data_dir())))
+            .await?;
         let setting = |name: &str| settings.get(name).map_or("", |value| value.trim());
         let always = match setting("archive_mode").to_ascii_lowercase().as_str() {
             "always" => true,

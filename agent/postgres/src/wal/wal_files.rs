@@ -269,7 +269,11 @@ mod tests {
         let content = "1\t0/200\tno recovery target specified\n2\t0/100\tbefore 2026-11-21 14:02:59+00\n";
         let history = TimelineHistory::parse(TimelineId(3), content).expect("a history");
         for (end, timeline) in [(0x100, 1), (0x101, 3), (0x200, 3), (0x201, 3)] {
-            assert_eq!(timeline_of_end(&history, Lsn(end)), TimelineId(timeline), "{end:x}");
+            assert_eq!(
+                timeline_of_end(&history, Lsn(end)),
+                TimelineId(timeline),
+                "{end:x}"
+            );
         }
     }
 

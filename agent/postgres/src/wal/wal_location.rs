@@ -36,7 +36,11 @@ impl Instance {
         let location = std::fs::read_link(&wal).ok();
         let location = location.as_deref().and_then(Path::parent).and_then(Path::to_str);
         match location {
-            Some(location) if std::fs::read_to_string(&location_file).is_ok_and(|recorded| recorded == location) => Ok(()),
+            Some(location)
+                if std::fs::read_to_string(&location_file).is_ok_and(|recorded| recorded == location) =>
+            {
+                Ok(())
+            }
             Some(location) => durable_file::write_private(&location_file, location),
             None if wal.is_dir() => durable_file::remove_private(&location_file),
             None => Ok(()),

@@ -191,7 +191,12 @@ impl Poolers {
     }
 
     /// Agents of 0.2.0 pause whole poolers without a record, and rely on every agent to resume them in each epoch.
-    fn resume_for_older_agents(&self, local: &mut LocalPauseState, state: &ClusterState, last_served_epoch: &mut Option<Epoch>) {
+    fn resume_for_older_agents(
+        &self,
+        local: &mut LocalPauseState,
+        state: &ClusterState,
+        last_served_epoch: &mut Option<Epoch>,
+    ) {
         let is_new = last_served_epoch.replace(state.epoch) != Some(state.epoch);
         if is_new && state.level == POOLER_PAUSE_LEVEL - 1 {
             for console in &self.consoles {
@@ -223,7 +228,11 @@ impl Poolers {
     }
 
     async fn resume(&self, local: &mut LocalPauseState, state: &ClusterState) {
-        let (node, pending_resumes, probe) = (self.consensus.node_id(), self.pending_resumes(local, state), local.failing);
+        let (node, pending_resumes, probe) = (
+            self.consensus.node_id(),
+            self.pending_resumes(local, state),
+            local.failing,
+        );
         let attempts = self.consoles.iter().map(|console| async {
             match pending_resumes.get(&console.address) {
                 Some(names) => join_all(names.iter().map(|name| console.resume(name)))

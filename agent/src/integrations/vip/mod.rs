@@ -125,7 +125,9 @@ impl Assignment {
             (false, assignment, _) => assignment.is_some(),
             (true, None, _) | (true, _, None) => true,
             (true, Some(since), Some(last)) => {
-                let announcement_is_due = ANNOUNCE_SCHEDULE.get(self.announcements).is_some_and(|after| since.elapsed() >= *after);
+                let announcement_is_due = ANNOUNCE_SCHEDULE
+                    .get(self.announcements)
+                    .is_some_and(|after| since.elapsed() >= *after);
                 announcement_is_due || last.elapsed() >= RENEW_INTERVAL
             }
         }
@@ -139,7 +141,10 @@ impl Assignment {
         let now = Instant::now();
         let since = *self.since.get_or_insert(now);
         self.last = Some(now);
-        if ANNOUNCE_SCHEDULE.get(self.announcements).is_some_and(|after| since.elapsed() >= *after) {
+        if ANNOUNCE_SCHEDULE
+            .get(self.announcements)
+            .is_some_and(|after| since.elapsed() >= *after)
+        {
             self.announcements += 1;
         }
     }

@@ -3,16 +3,16 @@
 //! While neither cluster accepts clients, the remaining changes are replicated, sequences are copied, and the slot for
 //! reverse replication is positioned.
 
-use crate::upgrade::replication::continuity::{self, CommitMode};
+use crate::config::HostPort;
 use crate::upgrade::cutover::extension_rows::ExtensionRows;
-use crate::upgrade::replication::{self, SubscriptionStart, Gap, ReplicationLink, query_text};
-use crate::upgrade::primary::Primary;
 use crate::upgrade::cutover::logical_slots::{self, ConsumerSlot, SlotOrigin};
-use crate::upgrade::replication::schema::Database;
 use crate::upgrade::cutover::sequences::Sequences;
+use crate::upgrade::primary::Primary;
+use crate::upgrade::replication::continuity::{self, CommitMode};
+use crate::upgrade::replication::schema::Database;
 use crate::upgrade::replication::slot_copies;
 use crate::upgrade::replication::wal_marker;
-use crate::config::HostPort;
+use crate::upgrade::replication::{self, Gap, ReplicationLink, SubscriptionStart, query_text};
 use agent_postgres::Session;
 use futures::future::try_join_all;
 use std::time::Duration;
@@ -44,7 +44,11 @@ pub(in crate::upgrade) struct DatabasePair {
 
 /// Does all the work that is possible before clients are paused: opens sessions, lets replication catch up, and creates
 /// the slots.
-pub(in crate::upgrade) async fn prepare(from: &Primary, to: &Primary, databases: &[Database]) -> Result<PreparedCutover, String> {
+pub(in crate::upgrade) async fn prepare(
+    from: &Primary,
+    to: &Primary,
+    databases: &[Database],
+) -> Result<PreparedCutover, String> {
     let mut pairs: Vec<DatabasePair> = try_join_all(databases.iter().map(|database| async move {
         let name = &database.name;
         let pair = DatabasePair {
@@ -99,7 +103,8 @@ impl PreparedCutover {
                     .consumers
                     .iter()
                     .filter(move |consumer| (consumer.origin == SlotOrigin::Reused) == is_reused);
-                wanted.map(move |consumer| format!("{} of {database} at {}", consumer.slot, consumer.start_lsn))
+                wanted
+                    .map(move |consumer| format!("{} of {database} at {}", consumer.slot, consumer.start_lsn))
             });
             consumers.collect::<Vec<_>>().join(", ")
         };
@@ -137,7 +142,11 @@ impl PreparedCutover {
 /// may still need them.
 pub(in crate::upgrade) async fn drop_new_consumer_slots(pairs: &[DatabasePair]) {
     for pair in pairs {
-        for consumer in pair.consumers.iter().filter(|consumer| consumer.origin == SlotOrigin::Created) {
+        for consumer in pair
+            .consumers
+            .iter()
+            .filter(|consumer| consumer.origin == SlotOrigin::Created)
+        {
             if let Err(why) = logical_slots::drop_slot(&pair.to, &consumer.slot).await {
                 tracing::warn!(
                     slot = consumer.slot,
@@ -169,7 +178,11 @@ pub(in crate::upgrade) async fn finish_replication(
 }
 
 /// Reverses the direction of replication, after clients have moved from `to` to `from`.
-pub(in crate::upgrade) async fn reverse_replication(from: &Primary, to: &Primary, databases: &[Database]) -> Result<(), String> {
+pub(in crate::upgrade) async fn reverse_replication(
+    from: &Primary,
+    to: &Primary,
+    databases: &[Database],
+) -> Result<(), String> {
     for database in databases {
         // Stop the old direction first, so that rows are not replicated back.
         let old_direction = ReplicationLink {
@@ -179,7 +192,9 @@ pub(in crate::upgrade) async fn reverse_replication(from: &Primary, to: &Primary
         };
         old_direction.unsubscribe().await?;
         replication::drop_slot(&to.open(&database.name).await?, database).await?;
-        ReplicationLink { from, to, database }.subscribe(SubscriptionStart::AtCutover).await?;
+        ReplicationLink { from, to, database }
+            .subscribe(SubscriptionStart::AtCutover)
+            .await?;
     }
     Ok(())
 }

@@ -7,8 +7,8 @@
 //! Invariant: a cluster that never received an extension's rows is never their source, because the other cluster may
 //! have the only copy.
 
-use crate::upgrade::replication::query_text;
 use crate::upgrade::primary::query_without_timeout;
+use crate::upgrade::replication::query_text;
 use crate::upgrade::replication::schema::UPGRADE_SCHEMA;
 use agent_postgres::{Session, quote_name, sql_literal};
 use std::collections::BTreeMap;

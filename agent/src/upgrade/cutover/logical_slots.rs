@@ -7,9 +7,9 @@
 //! confirmed, whatever crashes occur. So a new slot stays temporary until the consumer has confirmed all earlier
 //! commits.
 
-use crate::upgrade::replication::query_text;
-use crate::upgrade::primary::query_without_timeout;
 use crate::upgrade::cutover::cutover_database::{CATCH_UP_TIMEOUT, DatabasePair};
+use crate::upgrade::primary::query_without_timeout;
+use crate::upgrade::replication::query_text;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -100,7 +100,11 @@ async fn slot_start_lsn(session: &Session, slot: &str) -> Result<Option<String>,
 }
 
 /// Creates a temporary slot with the plugin of `source`, and returns its name.
-async fn create_temporary_slot(session: &Session, number: usize, source: &SourceSlot) -> Result<String, String> {
+async fn create_temporary_slot(
+    session: &Session,
+    number: usize,
+    source: &SourceSlot,
+) -> Result<String, String> {
     let sql = format!(
         "SELECT slot_name FROM pg_create_logical_replication_slot('{UPGRADE_SLOT_PREFIX}reader_{number}_' || pg_backend_pid(), {}, true)",
         sql_literal(&source.plugin)
@@ -115,7 +119,10 @@ async fn create_temporary_slot(session: &Session, number: usize, source: &Source
 }
 
 /// Waits until every consumer has confirmed the current WAL position.
-async fn wait_for_consumers(pair: &DatabasePair, pending_slots: &[(String, SourceSlot)]) -> Result<(), String> {
+async fn wait_for_consumers(
+    pair: &DatabasePair,
+    pending_slots: &[(String, SourceSlot)],
+) -> Result<(), String> {
     let target_lsn = query_text(
         &pair.from,
         "read the current WAL position",
@@ -123,13 +130,22 @@ async fn wait_for_consumers(pair: &DatabasePair, pending_slots: &[(String, Sourc
     )
     .await?;
     let target_lsn = target_lsn.ok_or("could not read the current WAL position")?;
-    let names: Vec<String> = pending_slots.iter().map(|(_, slot)| sql_literal(&slot.name)).collect();
+    let names: Vec<String> = pending_slots
+        .iter()
+        .map(|(_, slot)| sql_literal(&slot.name))
+        .collect();
     let lagging_sql = format!(
         "SELECT slot_name FROM pg_replication_slots WHERE slot_name IN ({}) AND confirmed_flush_lsn < '{target_lsn}' LIMIT 1",
         names.join(", ")
     );
     let begun = Instant::now();
-    while let Some(slot) = query_text(&pair.from, "wait for a logical replication consumer", &lagging_sql).await? {
+    while let Some(slot) = query_text(
+        &pair.from,
+        "wait for a logical replication consumer",
+        &lagging_sql,
+    )
+    .await?
+    {
         if begun.elapsed() > CATCH_UP_TIMEOUT {
             return Err(format!(
                 "the consumer of replication slot \"{slot}\" in database \"{}\" did not catch up within {} s and would miss \

@@ -8,17 +8,17 @@ pub(super) mod not_valid_constraints;
 pub(super) mod reconcile;
 pub(super) mod sequences;
 
-use super::replication::continuity::lost_commits_since;
 use super::executor::UpgradeExecutor;
 use super::new_cluster::forwarding::route_subscriptions;
-use super::cutover::reconcile::{Difference, Direction, UpgradeGate};
 use super::primary::{connect, fetch_new_cluster};
+use super::replication::continuity::lost_commits_since;
 use super::service::set_new_cluster_admission;
-use super::cutover::cutover_database::{self, PreparedCutover};
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
 use agent_core::units::HumanDuration;
 use agent_postgres::Session;
+use cutover_database::PreparedCutover;
 use futures::future::OptionFuture;
+use reconcile::{Difference, Direction, UpgradeGate};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -61,7 +61,11 @@ impl UpgradeExecutor<'_> {
             let mut snapshot = gate.pass(blocking).await?;
             snapshot.remarks.extend(remark);
             let channel = connect(self.upgrades, &new.agent).await?;
-            Ok::<_, String>((snapshot, cutover_database::prepare(&old, &new, &databases).await?, channel))
+            Ok::<_, String>((
+                snapshot,
+                cutover_database::prepare(&old, &new, &databases).await?,
+                channel,
+            ))
         };
         let (snapshot, ready, channel) = match ready.await {
             Ok(ready) => ready,
@@ -168,7 +172,11 @@ impl UpgradeExecutor<'_> {
         (Vec::new(), Some(remark))
     }
 
-    async fn begin_switch_with(&self, ready: &PreparedCutover, phase: UpgradePhase) -> Result<Option<Instant>, String> {
+    async fn begin_switch_with(
+        &self,
+        ready: &PreparedCutover,
+        phase: UpgradePhase,
+    ) -> Result<Option<Instant>, String> {
         let begun = async {
             let backends = match ready.pairs.first() {
                 Some(pair) => backend_ids(&pair.from).await?,

@@ -1,6 +1,6 @@
 //! `NOT VALID` check constraints, which old rows may violate. The new cluster gets them only after the initial copy.
 
-use crate::upgrade::primary::{query_without_timeout, query_pairs};
+use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_postgres::Session;
 
 /// Selects the statements that drop and add each such constraint.

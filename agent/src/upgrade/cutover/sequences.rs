@@ -1,6 +1,6 @@
 //! Copies the values of sequences, which logical replication ignores. Time and memory are linear in their number.
 
-use crate::upgrade::primary::{query_without_timeout, query_pairs};
+use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_postgres::{Session, sql_literal};
 use futures::future::try_join_all;
 
@@ -88,7 +88,11 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> 
         "SELECT pg_catalog.pg_sequence_last_value(id) FROM unnest('{{{}}}'::oid[]) WITH ORDINALITY s (id, n) ORDER BY n",
         oids.join(",")
     );
-    let called: Vec<Option<String>> = query_without_timeout(from, &sql).await?.into_iter().flatten().collect();
+    let called: Vec<Option<String>> = query_without_timeout(from, &sql)
+        .await?
+        .into_iter()
+        .flatten()
+        .collect();
     if called.len() != batch.len() {
         return Err(UNREADABLE.to_owned());
     }
@@ -99,7 +103,9 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> 
         .collect();
     let mut unused = match statements.is_empty() {
         true => Vec::new().into_iter(),
-        false => query_without_timeout(from, &statements.join(";")).await?.into_iter(),
+        false => query_without_timeout(from, &statements.join(";"))
+            .await?
+            .into_iter(),
     };
     let value = |last: Option<String>| {
         let [last, is_called] = match last {

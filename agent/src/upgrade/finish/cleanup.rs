@@ -1,7 +1,7 @@
 //! Removes an upgrade's database objects and role from a cluster, and verifies that none remain.
 
-use crate::upgrade::replication;
 use crate::upgrade::primary::Primary;
+use crate::upgrade::replication;
 use crate::upgrade::replication::schema::{Database, UPGRADE_SCHEMA};
 use agent_ports::SqlSession;
 use agent_postgres::{Session, UPGRADE_ROLE};
@@ -12,7 +12,10 @@ const BOOTSTRAP_SUPERUSER: u32 = 10;
 const ACTION: &str = "remove the upgrade's database objects";
 
 /// Removes subscriptions, publications, slots, event triggers and tables of the upgrade from every database of `primary`.
-pub(in crate::upgrade) async fn drop_objects(primary: &Primary, databases: &[Database]) -> Result<(), String> {
+pub(in crate::upgrade) async fn drop_objects(
+    primary: &Primary,
+    databases: &[Database],
+) -> Result<(), String> {
     for database in databases {
         let session = primary.open(&database.name).await?;
         replication::unsubscribe(&session).await?;

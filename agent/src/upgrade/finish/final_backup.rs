@@ -6,7 +6,9 @@ use crate::upgrade::primary::{connect, fetch_new_cluster};
 use agent_core::cluster::{NO_BACKUP, UpgradeRequest};
 use proto::archive::CreateBackupRequest;
 use proto::archive::archive_client::ArchiveClient;
-use repository::{IncarnationKey, Repository, RepositoryConfig, foreign_owner, readable_backups, supersede, verify};
+use repository::{
+    IncarnationKey, Repository, RepositoryConfig, foreign_owner, readable_backups, supersede, verify,
+};
 use std::time::Duration;
 
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,7 +84,8 @@ impl UpgradeExecutor<'_> {
         {
             return Ok(());
         }
-        self.set_status("taking a backup of the new cluster", false, None).await;
+        self.set_status("taking a backup of the new cluster", false, None)
+            .await;
         let request = CreateBackupRequest {
             id: id.clone(),
             ..CreateBackupRequest::default()
@@ -102,12 +105,18 @@ impl UpgradeExecutor<'_> {
 }
 
 /// Reads the backup and its WAL from every repository.
-async fn verify_backup(repositories: Vec<RepositoryConfig>, incarnation: IncarnationKey, id: String) -> Result<(), String> {
+async fn verify_backup(
+    repositories: Vec<RepositoryConfig>,
+    incarnation: IncarnationKey,
+    id: String,
+) -> Result<(), String> {
     let work = async move {
         for config in &repositories {
             let failed = |error: repository::Error| error.to_string();
             let repository = Repository::open(config).await.map_err(failed)?;
-            let (backups, _) = readable_backups(&repository, &incarnation).await.map_err(failed)?;
+            let (backups, _) = readable_backups(&repository, &incarnation)
+                .await
+                .map_err(failed)?;
             let backup = backups.iter().find(|backup| backup.id.ends_with(&id));
             let backup =
                 backup.ok_or_else(|| format!("the backup is missing in repository \"{}\"", config.name))?;

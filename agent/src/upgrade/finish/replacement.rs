@@ -3,11 +3,11 @@
 //! The old agent stops the new agent and its server, writes `successor.toml`, and executes itself again. A restart
 //! before that file exists repeats the move, and a restart afterward completes it.
 
-use crate::upgrade::primary::fetch_new_cluster;
-use crate::upgrade::{Upgrades, find_bin_dir};
 use crate::config::Loaded;
 use crate::config::successor::Successor;
 use crate::shutdown::remove_kernel_lease;
+use crate::upgrade::primary::fetch_new_cluster;
+use crate::upgrade::{Upgrades, find_bin_dir};
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
 use agent_core::decide::replacement::{Candidate, waits_for};
 use agent_ports::durable;

@@ -3,12 +3,12 @@
 //! The old agent derives the redirects from the state that decides which cluster serves. A new agent that outlives it keeps
 //! them. The old servers still need each other, so a third port bypasses the redirect. See `docs/safety.md`, "Port forwarding".
 
-use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::cutover::reconcile::Difference;
-use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, subscription_column};
+use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::new_cluster::node_file::NodeFile;
-use crate::upgrade::primary::{Primary, query_without_timeout, query_pairs};
+use crate::upgrade::primary::{Primary, query_pairs, query_without_timeout};
 use crate::upgrade::replication::schema::Database;
+use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, subscription_column};
 use agent_core::cluster::{ClusterState, UPGRADE_GATE_LEVEL, Upgrade, UpgradePhase, UpgradeUpdate};
 use agent_fencing::kernel_lease::{Redirect, Redirects};
 use agent_ports::Consensus;
@@ -41,7 +41,8 @@ impl Ports<'_> {
             })
         };
         let address = self.postgres.into_iter().chain([self.http]);
-        address.flat_map(|address| offsets.iter().filter_map(move |down| redirect(address, *down)))
+        address
+            .flat_map(|address| offsets.iter().filter_map(move |down| redirect(address, *down)))
             .collect()
     }
 
@@ -248,7 +249,10 @@ pub(in crate::upgrade) async fn route_subscriptions(
             if subscription_column(&session, "subname").await?.is_some() {
                 query_without_timeout(
                     &session,
-                    &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {}", sql_literal(&wanted)),
+                    &format!(
+                        "ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {}",
+                        sql_literal(&wanted)
+                    ),
                 )
                 .await?;
             }

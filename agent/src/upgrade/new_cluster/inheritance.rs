@@ -34,7 +34,8 @@ impl Upgrades {
                     ..predecessor.clone()
                 };
                 let content = Some((upgrade.id.clone(), content));
-                let agent = with_port_offset(&self.file.config.peer.advertise.to_string(), upgrade.port_offset);
+                let agent =
+                    with_port_offset(&self.file.config.peer.advertise.to_string(), upgrade.port_offset);
                 if let (true, Ok(agent)) = (sent != content, agent) {
                     let result = tokio::select! {
                         result = self.send_state(&agent, &predecessor) => result,

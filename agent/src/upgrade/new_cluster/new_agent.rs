@@ -9,7 +9,7 @@ use agent_core::cluster::{ClusterState, TransferMode, Upgrade, UpgradeCommand, U
 use agent_fencing::kernel_lease::Redirects;
 use agent_ports::SqlSession;
 use agent_ports::durable;
-use agent_postgres::{Session, Successor, TreeKiller, find_binaries, upgrade_role_sql, external_wal_dir};
+use agent_postgres::{Session, Successor, TreeKiller, external_wal_dir, find_binaries, upgrade_role_sql};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::io;
@@ -132,7 +132,9 @@ impl Upgrades {
         agent: Option<Child>,
     ) -> Result<(), String> {
         tracing::info!("restarting this node's part of the new cluster on the old ports");
-        stop_agent_and_server(agent).await.map_err(|error| error.to_string())?;
+        stop_agent_and_server(agent)
+            .await
+            .map_err(|error| error.to_string())?;
         let paths = self.file.paths(upgrade.to);
         match paths.data_dir {
             Some(data_dir) => {
@@ -197,7 +199,8 @@ impl Upgrades {
     /// may be another node, which cannot see how far the run got here.
     async fn clear_reverted_conversion(&self, upgrade: &Upgrade) -> Result<(), String> {
         let is_copying = upgrade.copies_files && (self.writable)().is_some();
-        let is_reverted = matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Ready) && !is_copying;
+        let is_reverted =
+            matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Ready) && !is_copying;
         let successor = self.successor(upgrade.to);
         match (&self.server, successor) {
             (Some(server), Some(successor)) if is_reverted && successor.is_begun() => {
@@ -251,7 +254,10 @@ impl Upgrades {
     ) -> Result<(), String> {
         // The state no longer records which cluster name an aborted upgrade used, so try both.
         for replaces in [false, true] {
-            let (cluster, node) = (new_cluster_name(state, to, replaces), self.file.config.node.name.clone());
+            let (cluster, node) = (
+                new_cluster_name(state, to, replaces),
+                self.file.config.node.name.clone(),
+            );
             let (server_dir, state_dir) = (data_dir.to_owned(), state_dir.to_owned());
             kill_server(move || TreeKiller::for_server(&cluster, &node, &server_dir, &state_dir)).await?;
         }
@@ -383,7 +389,9 @@ fn write_state_dir(dir: &Path, id: &str, text: &str) -> io::Result<()> {
                 "the state of an earlier upgrade still exists; the agent removes it after learning that the upgrade was aborted",
             ));
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => durable::replace(&owner_file, id.as_bytes())?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            durable::replace(&owner_file, id.as_bytes())?
+        }
         Err(error) => return Err(error),
     }
     durable::replace(&dir.join(CONFIG_FILE), text.as_bytes())

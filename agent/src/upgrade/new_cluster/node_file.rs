@@ -64,7 +64,11 @@ pub(in crate::upgrade) struct UpgradePaths {
 impl UpgradePaths {
     /// Returns the ID of the upgrade that owns these directories, and may delete their contents.
     pub fn owner(&self) -> Option<String> {
-        std::fs::read_to_string(self.state_dir.join(crate::upgrade::new_cluster::new_agent::OWNER_FILE)).ok()
+        std::fs::read_to_string(
+            self.state_dir
+                .join(crate::upgrade::new_cluster::new_agent::OWNER_FILE),
+        )
+        .ok()
     }
 
     /// Returns existing files that no upgrade has created, but that the new cluster would adopt and an abort would
@@ -101,7 +105,11 @@ impl NodeFile {
     }
 
     /// Writes the [`PredecessorInfo`] of the new agent.
-    pub(in crate::upgrade) fn write_predecessor_info(&self, state: &ClusterState, upgrade: &Upgrade) -> std::io::Result<()> {
+    pub(in crate::upgrade) fn write_predecessor_info(
+        &self,
+        state: &ClusterState,
+        upgrade: &Upgrade,
+    ) -> std::io::Result<()> {
         let postgres = self
             .config
             .postgres
@@ -177,8 +185,7 @@ impl NodeFile {
             ),
             ("bootstrap", Value::Table(bootstrap_settings(state))),
         ];
-        if let (Some(postgres), Some(data_dir), Some(bin_dir)) =
-            (&config.postgres, &paths.data_dir, bin_dir)
+        if let (Some(postgres), Some(data_dir), Some(bin_dir)) = (&config.postgres, &paths.data_dir, bin_dir)
         {
             changes.extend([
                 ("postgres.data_dir", path(data_dir)),
@@ -221,7 +228,12 @@ fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<St
     minimums.extend(upgrade.options.parameters.clone());
     for (name, minimums) in minimums {
         let configured = parameters.get(&name).and_then(|value| value.parse::<u64>().ok());
-        parameters.insert(name, configured.map_or(minimums, |configured| configured.max(minimums)).to_string());
+        parameters.insert(
+            name,
+            configured
+                .map_or(minimums, |configured| configured.max(minimums))
+                .to_string(),
+        );
     }
     parameters
 }

@@ -9,7 +9,10 @@ use tonic::{Code, Status};
 const PROGRAMS: [&str; 2] = ["postgres", "initdb"];
 
 /// Returns `directory` without symbolic links, so that the caller cannot redirect it after the check.
-pub(in crate::upgrade) async fn require_trusted(directory: String, account: (u32, u32)) -> Result<String, Status> {
+pub(in crate::upgrade) async fn require_trusted(
+    directory: String,
+    account: (u32, u32),
+) -> Result<String, Status> {
     let path = directory.clone();
     let checked =
         tokio::task::spawn_blocking(move || os_account::scope(|| resolve(Path::new(&path), account)));

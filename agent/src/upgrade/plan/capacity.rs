@@ -1,7 +1,7 @@
 //! Sizes the new servers for logical replication, and checks what the old server and its machine must provide.
 
-use crate::upgrade::plan::checks::{Severity, check_result};
 use crate::upgrade::cutover::reconcile::SUBSCRIBER_LIMITS;
+use crate::upgrade::plan::checks::{Severity, check_result};
 use agent_core::units::Size;
 use agent_ports::SqlSession;
 use proto::upgrade::Check;
@@ -221,7 +221,9 @@ mod tests {
             (large["max_wal_senders"], large["max_locks_per_transaction"]),
             (500, 4_000)
         );
-        let small = old.for_new_servers(ClusterScale::default(), 17).expect("complete");
+        let small = old
+            .for_new_servers(ClusterScale::default(), 17)
+            .expect("complete");
         assert_eq!(small["max_locks_per_transaction"], 64);
         assert!(!small.contains_key("max_active_replication_origins"));
     }

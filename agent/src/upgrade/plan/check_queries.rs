@@ -35,7 +35,8 @@ const FOR_PG_UPGRADE: [&str; 6] = [
 const ALL_TABLES: &str = "all-tables-publications";
 
 pub(in crate::upgrade) fn applies(id: &str, replicates: bool, level: u64) -> bool {
-    (replicates || FOR_PG_UPGRADE.contains(&id)) && (id != ALL_TABLES || level < wal_marker::MIN_FEATURE_LEVEL)
+    (replicates || FOR_PG_UPGRADE.contains(&id))
+        && (id != ALL_TABLES || level < wal_marker::MIN_FEATURE_LEVEL)
 }
 
 pub(in crate::upgrade) const CHECKS: &[Check] = &[

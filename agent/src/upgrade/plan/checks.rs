@@ -1,8 +1,8 @@
 //! The read-only checks of `pgctl upgrade plan`, which find blockers while the server keeps serving.
 
-use crate::upgrade::plan::capacity::{self, Parameters, ClusterScale};
-use crate::upgrade::plan::check_queries::{CHECKS, Check, CheckScope, applies};
 use crate::upgrade::cutover::reconcile::MAX_TEMPLATE_BYTES;
+use crate::upgrade::plan::capacity::{self, ClusterScale, Parameters};
+use crate::upgrade::plan::check_queries::{CHECKS, Check, CheckScope, applies};
 use crate::upgrade::{find_bin_dir, plan::disk_space};
 use agent_core::cluster::{ClusterState, TransferMode, UPGRADE_LEVEL};
 use agent_core::view::{ClusterView, WatchdogState};
@@ -64,13 +64,19 @@ pub(in crate::upgrade) async fn plan(
         "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.",
     ));
     let is_applicable = |check: &&Check| applies(check.id, transfer.is_none(), state.level);
-    let mut checks: Vec<(&Check, Vec<String>)> =
-        CHECKS.iter().filter(is_applicable).map(|it| (it, Vec::new())).collect();
+    let mut checks: Vec<(&Check, Vec<String>)> = CHECKS
+        .iter()
+        .filter(is_applicable)
+        .map(|it| (it, Vec::new()))
+        .collect();
     let query = |check: &Check| {
         let sql = check.sql.replace("$TO", &to.to_string());
         sql.replace("$MAX_TEMPLATE_BYTES", &MAX_TEMPLATE_BYTES.to_string())
     };
-    for (check, findings) in checks.iter_mut().filter(|(it, _)| it.scope == CheckScope::Cluster) {
+    for (check, findings) in checks
+        .iter_mut()
+        .filter(|(it, _)| it.scope == CheckScope::Cluster)
+    {
         *findings = query_column(cluster.as_ref(), &query(check)).await?;
     }
     let mut scale = ClusterScale {
@@ -80,7 +86,10 @@ pub(in crate::upgrade) async fn plan(
     };
     for name in &names {
         let session = open(server, name).await?;
-        for (check, findings) in checks.iter_mut().filter(|(it, _)| it.scope == CheckScope::Database) {
+        for (check, findings) in checks
+            .iter_mut()
+            .filter(|(it, _)| it.scope == CheckScope::Database)
+        {
             let found = query_column(session.as_ref(), &query(check)).await?;
             findings.extend(found.into_iter().map(|line| format!("{name}: {line}")));
         }
@@ -140,7 +149,13 @@ async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>
         .collect())
 }
 
-pub(in crate::upgrade) fn check_result(id: &str, title: &str, verdict: Severity, mut found: Vec<String>, hint: &str) -> Found {
+pub(in crate::upgrade) fn check_result(
+    id: &str,
+    title: &str,
+    verdict: Severity,
+    mut found: Vec<String>,
+    hint: &str,
+) -> Found {
     let verdict = match verdict {
         _ if found.is_empty() => "pass",
         Severity::Warn => "warn",
@@ -199,7 +214,13 @@ async fn check_extensions(
         Ok(available) => available,
         Err(error) => {
             let hint = "Check manually that the extension packages are installed for the new version.";
-            return Ok(check_result(id, title, Severity::Warn, vec![error.to_string()], hint));
+            return Ok(check_result(
+                id,
+                title,
+                Severity::Warn,
+                vec![error.to_string()],
+                hint,
+            ));
         }
     };
     let mut found = Vec::new();
@@ -232,7 +253,9 @@ fn check_agents(state: &ClusterState) -> Found {
     )
 }
 
-pub(in crate::upgrade) fn check_unused_paths(paths: &crate::upgrade::new_cluster::node_file::UpgradePaths) -> Found {
+pub(in crate::upgrade) fn check_unused_paths(
+    paths: &crate::upgrade::new_cluster::node_file::UpgradePaths,
+) -> Found {
     let hint = "Move these files away, on every node. An aborted upgrade would delete them.";
     check_result(
         "data-directory",
@@ -247,7 +270,8 @@ pub(in crate::upgrade) fn check_unused_paths(paths: &crate::upgrade::new_cluster
 fn check_watchdog(state: &ClusterState, view: &ClusterView) -> Found {
     let nodes = view.reports.values().filter_map(|(_, report)| {
         let watchdog_report = report.watchdog.as_ref()?;
-        (watchdog_report.required || watchdog_report.state != WatchdogState::Absent).then(|| state.name_of(report.node))
+        (watchdog_report.required || watchdog_report.state != WatchdogState::Absent)
+            .then(|| state.name_of(report.node))
     });
     let hint = "Between cutover and finish, the new primary is fenced by its lease, its guard and STONITH, but not by \
                 the watchdog of these nodes. Keep that period short.";

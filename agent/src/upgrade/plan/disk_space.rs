@@ -2,8 +2,8 @@
 //! would stop it.
 
 use agent_core::cluster::{ClusterState, TransferMode};
-use agent_core::view::ClusterView;
 use agent_core::probe_results::Disk;
+use agent_core::view::ClusterView;
 
 /// Each volume must keep this much free, or a tenth of its size if that is less. A copy can write a lot between two
 /// checks.
@@ -27,7 +27,10 @@ pub(in crate::upgrade) fn check_space(
     transfer: Option<TransferMode>,
 ) -> Vec<String> {
     let nodes = state.data_members().map(|(id, member)| {
-        let shares_files = matches!(transfer, Some(TransferMode::Link | TransferMode::Clone | TransferMode::Swap));
+        let shares_files = matches!(
+            transfer,
+            Some(TransferMode::Link | TransferMode::Clone | TransferMode::Swap)
+        );
         NodeSpace {
             node: member.name.clone(),
             needed: match shares_files && state.holder == Some(id) {

@@ -9,9 +9,19 @@ const MIN_SWAP_VERSION: u32 = 18;
 
 /// Parses and validates a transfer mode. Returns `None` for an upgrade by logical replication.
 #[allow(clippy::result_large_err, reason = "the RPC's own type")]
-pub(in crate::upgrade) fn parse_transfer(name: &str, to: u32, state: &ClusterState) -> Result<Option<TransferMode>, Status> {
-    let known = [TransferMode::Link, TransferMode::Clone, TransferMode::Copy, TransferMode::Swap];
-    let invalid = |message: String, hint: &str| Err(refuse(Code::InvalidArgument, "bad-transfer", message, hint));
+pub(in crate::upgrade) fn parse_transfer(
+    name: &str,
+    to: u32,
+    state: &ClusterState,
+) -> Result<Option<TransferMode>, Status> {
+    let known = [
+        TransferMode::Link,
+        TransferMode::Clone,
+        TransferMode::Copy,
+        TransferMode::Swap,
+    ];
+    let invalid =
+        |message: String, hint: &str| Err(refuse(Code::InvalidArgument, "bad-transfer", message, hint));
     match known.into_iter().find(|transfer| transfer.name() == name) {
         None if !name.is_empty() => invalid(
             format!(

@@ -5,9 +5,9 @@
 //! bucket must be seen equal at least once.
 
 use crate::upgrade::Upgrades;
+use crate::upgrade::cutover::cutover_database::{self, MarkerKind};
 use crate::upgrade::primary::{Primary, query_without_timeout};
 use crate::upgrade::replication::schema::{self, Database};
-use crate::upgrade::cutover::cutover_database::{self, MarkerKind};
 use agent_core::cluster::UpgradePhase;
 use agent_postgres::Session;
 use proto::upgrade::{CompareReply, ComparedTable};
@@ -99,7 +99,10 @@ async fn compare_all(
         return Ok(all);
     }
     let (from, to) = tokio::try_join!(publisher.open(&database.name), subscriber.open(&database.name))?;
-    tokio::try_join!(query_without_timeout(&from, OUTPUT_SETTINGS), query_without_timeout(&to, OUTPUT_SETTINGS))?;
+    tokio::try_join!(
+        query_without_timeout(&from, OUTPUT_SETTINGS),
+        query_without_timeout(&to, OUTPUT_SETTINGS)
+    )?;
     cutover_database::wait_for_marker(&from, &to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
     let begun = Instant::now();
     for name in tables {
@@ -153,7 +156,10 @@ async fn take_matching_snapshots(
     query_without_timeout(&locker, &lock).await?;
     cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, LOCK_TIMEOUT).await?;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
-    tokio::try_join!(query_without_timeout(from, snapshot), query_without_timeout(to, snapshot))?;
+    tokio::try_join!(
+        query_without_timeout(from, snapshot),
+        query_without_timeout(to, snapshot)
+    )?;
     // Success proves that the lock was held until now.
     query_without_timeout(&locker, "COMMIT").await.map(drop)
 }
@@ -171,7 +177,8 @@ async fn compare_table(
     while idle_rounds < MAX_IDLE_ROUNDS {
         if unmatched.is_some() {
             tokio::time::sleep(ROUND_INTERVAL).await;
-            cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
+            cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT)
+                .await?;
         }
         let is_exact = unmatched.is_some()
             && take_matching_snapshots(publisher, (from, to), database, table)
@@ -180,11 +187,18 @@ async fn compare_table(
         if is_exact {
             unmatched = None;
         } else if unmatched.is_some() {
-            tokio::try_join!(query_without_timeout(from, "ROLLBACK"), query_without_timeout(to, "ROLLBACK"))?;
+            tokio::try_join!(
+                query_without_timeout(from, "ROLLBACK"),
+                query_without_timeout(to, "ROLLBACK")
+            )?;
         }
-        let (source, target) = tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
+        let (source, target) =
+            tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
         if is_exact {
-            tokio::try_join!(query_without_timeout(from, "ROLLBACK"), query_without_timeout(to, "ROLLBACK"))?;
+            tokio::try_join!(
+                query_without_timeout(from, "ROLLBACK"),
+                query_without_timeout(to, "ROLLBACK")
+            )?;
         }
         rows = source
             .values()
@@ -201,7 +215,9 @@ async fn compare_table(
             }
         };
         let done = still_unmatched.is_empty() || is_exact;
-        let progressed = unmatched.as_ref().is_some_and(|unmatched| still_unmatched.len() < unmatched.len());
+        let progressed = unmatched
+            .as_ref()
+            .is_some_and(|unmatched| still_unmatched.len() < unmatched.len());
         idle_rounds = if progressed { 0 } else { idle_rounds + 1 };
         unmatched = Some(still_unmatched);
         if done {

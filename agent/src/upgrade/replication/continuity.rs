@@ -7,10 +7,10 @@
 //! So a subscription is synchronous while it keeps up, and asynchronous while it does not. A [`Baseline`] in the
 //! subscriber's database records the mode and the timeline on which the subscriber was last known to be complete.
 
-use crate::upgrade::replication::{self, ReplicationLink, UPGRADE_OBJECT_NAME, query_text};
-use crate::upgrade::primary::Primary;
 use crate::upgrade::cutover::cutover_database::{MarkerKind, wait_for_marker};
+use crate::upgrade::primary::Primary;
 use crate::upgrade::replication::wal_marker;
+use crate::upgrade::replication::{self, ReplicationLink, UPGRADE_OBJECT_NAME, query_text};
 use agent_core::cluster::{Cause, EpochRecord};
 use agent_core::time::WallTime;
 use agent_postgres::{Session, sql_literal};
@@ -130,7 +130,10 @@ async fn timeline(session: &Session) -> Result<u32, String> {
 }
 
 /// Records that the server of `session` is complete now, and how its subscription commits from now on.
-pub(in crate::upgrade) async fn record_baseline(session: &Session, commits: CommitMode) -> Result<(), String> {
+pub(in crate::upgrade) async fn record_baseline(
+    session: &Session,
+    commits: CommitMode,
+) -> Result<(), String> {
     let baseline = Baseline {
         timeline: timeline(session).await?,
         commits,
@@ -155,7 +158,10 @@ pub(in crate::upgrade) async fn record_baseline(session: &Session, commits: Comm
 
 /// How the subscription commits, or `None` if it may have missed changes. A failover ends `session`, so the answer holds
 /// for as long as the session works.
-pub(in crate::upgrade) async fn verify(subscriber: &Primary, session: &Session) -> Result<Option<CommitMode>, String> {
+pub(in crate::upgrade) async fn verify(
+    subscriber: &Primary,
+    session: &Session,
+) -> Result<Option<CommitMode>, String> {
     if subscriber.promotions.last().map(|it| it.timeline) != Some(timeline(session).await?) {
         return Err("the subscribing cluster is changing its primary".to_owned());
     }
@@ -214,7 +220,15 @@ impl ReplicationLink<'_> {
         let Some(commits) = verify(self.to, &to).await? else {
             return Ok(false);
         };
-        let keeps_up = || wait_for_marker(&from, &to, self.database, MarkerKind::Cutover, MAX_SYNCHRONOUS_LAG);
+        let keeps_up = || {
+            wait_for_marker(
+                &from,
+                &to,
+                self.database,
+                MarkerKind::Cutover,
+                MAX_SYNCHRONOUS_LAG,
+            )
+        };
         if commits == CommitMode::Asynchronous {
             make_asynchronous(&to).await?;
             if keeps_up().await.is_err() {

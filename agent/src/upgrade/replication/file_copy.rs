@@ -3,14 +3,14 @@
 //! The files are copied, recovered to the exact LSN at which replication starts, and converted by `pg_upgrade`. The
 //! primary keeps serving clients meanwhile.
 
-use crate::upgrade::executor::{UpgradeExecutor, SLOT_LOST_MESSAGE};
-use crate::upgrade::replication::{self, SubscriptionStart, ReplicationLink};
+use crate::upgrade::executor::{SLOT_LOST_MESSAGE, UpgradeExecutor};
 use crate::upgrade::primary::{Primary, fetch_new_cluster};
 use crate::upgrade::replication::schema::{self, Database};
+use crate::upgrade::replication::{self, ReplicationLink, SubscriptionStart};
 use agent_core::cluster::StepError;
 use agent_core::cluster::UpgradeRequest;
 use agent_core::pg::Lsn;
-use agent_postgres::{PgError, ConversionProgress, Successor};
+use agent_postgres::{ConversionProgress, PgError, Successor};
 
 impl UpgradeExecutor<'_> {
     /// Ensures that the new cluster's agent on this node has the converted data directory.
@@ -120,7 +120,9 @@ impl UpgradeExecutor<'_> {
         let mut states = self.upgrades.consensus.watch();
         let aborted = states.wait_for(|state| {
             let current = state.upgrade.as_ref();
-            current.is_none_or(|current| current.id != self.upgrade.id || current.order == Some(UpgradeRequest::Abort))
+            current.is_none_or(|current| {
+                current.id != self.upgrade.id || current.order == Some(UpgradeRequest::Abort)
+            })
         });
         // An error means that Raft has stopped, which also ends the wait.
         let _ = aborted.await;

@@ -1,8 +1,8 @@
 //! Reports the lag of replication between the clusters, and the error that stops it.
 
 use crate::upgrade::executor::UpgradeExecutor;
-use crate::upgrade::replication::UPGRADE_OBJECT_NAME;
 use crate::upgrade::primary::{Primary, query_without_timeout};
+use crate::upgrade::replication::UPGRADE_OBJECT_NAME;
 use agent_core::cluster::{ErrorClass, StepError, UpgradeHealth, UpgradeUpdate};
 use agent_core::redact;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
@@ -136,7 +136,9 @@ async fn find_failure(subscriber: &Session, status: ReplicationStatus) -> Result
     else {
         return Ok(None);
     };
-    let log = query_without_timeout(subscriber, LOG_TAIL).await.unwrap_or_default();
+    let log = query_without_timeout(subscriber, LOG_TAIL)
+        .await
+        .unwrap_or_default();
     let log: String = log.into_iter().flatten().flatten().collect();
     Ok(match last_error(&log) {
         Some((Some(table), error)) => Some(StepError::needs_operator(format!(

@@ -10,12 +10,12 @@ pub(super) mod schema;
 pub(super) mod slot_copies;
 pub(super) mod wal_marker;
 
-use super::replication::continuity::{self, CommitMode};
 use super::new_cluster::node_file::FAILOVER_SLOTS_VERSION;
 use super::primary::{Primary, query_without_timeout};
-use super::replication::schema::{Database, UPGRADE_SCHEMA};
 use agent_core::pg::Lsn;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
+use continuity::CommitMode;
+use schema::{Database, UPGRADE_SCHEMA};
 use std::time::Duration;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -100,7 +100,12 @@ pub(super) async fn publish(session: &Session) -> Result<(), String> {
     let tables = tables
         .map(|tables| format!("FOR TABLE {tables}"))
         .unwrap_or_default();
-    execute_sql(session, action, &format!("CREATE PUBLICATION {UPGRADE_OBJECT_NAME} {tables}")).await
+    execute_sql(
+        session,
+        action,
+        &format!("CREATE PUBLICATION {UPGRADE_OBJECT_NAME} {tables}"),
+    )
+    .await
 }
 
 /// The starting point of a subscription.
@@ -149,7 +154,9 @@ impl ReplicationLink<'_> {
         }
         match start {
             SubscriptionStart::CopyRows => continuity::record_baseline(&to, CommitMode::Asynchronous).await?,
-            SubscriptionStart::AfterFileCopy => continuity::record_baseline(&to, CommitMode::Synchronous).await?,
+            SubscriptionStart::AfterFileCopy => {
+                continuity::record_baseline(&to, CommitMode::Synchronous).await?
+            }
             // The baseline was recorded before clients were switched.
             SubscriptionStart::AtCutover => {}
         }
@@ -200,7 +207,12 @@ impl ReplicationLink<'_> {
                 query_text(to, action, &advance_sql).await?;
             }
         }
-        execute_sql(to, action, &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} ENABLE")).await
+        execute_sql(
+            to,
+            action,
+            &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} ENABLE"),
+        )
+        .await
     }
 
     /// Drops the subscription, if there is one. The publisher's slot is kept.
@@ -227,7 +239,9 @@ impl ReplicationLink<'_> {
             "SELECT 1 FROM pg_replication_slots WHERE slot_name = '{}' AND wal_status IS DISTINCT FROM 'lost'",
             slot_name(self.database)
         );
-        Ok(query_text(&from, "check the replication slot", &sql).await?.is_some())
+        Ok(query_text(&from, "check the replication slot", &sql)
+            .await?
+            .is_some())
     }
 
     pub async fn copy_progress(&self) -> Result<CopyProgress, String> {
@@ -264,7 +278,14 @@ impl ReplicationLink<'_> {
 pub(super) async fn pause(to: &Session) -> Result<(), String> {
     let action = "disable the subscription";
     match subscription_column(to, "subenabled").await?.as_deref() {
-        Some("t") => execute_sql(to, action, &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} DISABLE")).await?,
+        Some("t") => {
+            execute_sql(
+                to,
+                action,
+                &format!("ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} DISABLE"),
+            )
+            .await?
+        }
         Some(_) => {}
         None => return Ok(()),
     }
@@ -273,7 +294,12 @@ pub(super) async fn pause(to: &Session) -> Result<(), String> {
     );
     query_text(to, action, &terminate_sql).await?;
     let partial_tables_sql = "SELECT srrelid::regclass FROM pg_subscription_rel WHERE srsubstate = 'd' AND pg_relation_size(srrelid) > 0";
-    for table in query_without_timeout(to, partial_tables_sql).await?.into_iter().flatten().flatten() {
+    for table in query_without_timeout(to, partial_tables_sql)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         query_without_timeout(to, &format!("VACUUM {table}")).await?;
     }
     Ok(())
@@ -319,7 +345,8 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
     let terminate_sql = format!(
         "SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})"
     );
-    let active_sql = format!("SELECT 1 FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})");
+    let active_sql =
+        format!("SELECT 1 FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})");
     let begun = tokio::time::Instant::now();
     while query_text(session, action, &active_sql).await?.is_some() {
         if begun.elapsed() > SQL_TIMEOUT {
@@ -331,8 +358,9 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
         query_text(session, action, &terminate_sql).await?;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let drop_sql =
-        format!("SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE {condition}");
+    let drop_sql = format!(
+        "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE {condition}"
+    );
     query_text(session, action, &drop_sql).await.map(drop)
 }
 

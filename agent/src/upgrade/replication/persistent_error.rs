@@ -21,7 +21,9 @@ impl PersistentError {
     /// failed workers: an old message can stay in the log after its cause is gone.
     pub(in crate::upgrade) fn recurs(&self, message: &str, failures: u64, now: Instant) -> bool {
         let mut occurrence = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = occurrence.take().filter(|occurrence| occurrence.message == message);
+        let same = occurrence
+            .take()
+            .filter(|occurrence| occurrence.message == message);
         if same
             .as_ref()
             .is_some_and(|occurrence| failures > occurrence.failures && now - occurrence.since >= PAUSE_AFTER)

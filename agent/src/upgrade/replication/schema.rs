@@ -1,8 +1,8 @@
 //! Copies roles, databases and schemas with the new version's `pg_dump`, `pg_dumpall` and `psql`.
 
 use crate::upgrade::plan::check_queries::CHECKS;
-use crate::upgrade::replication::query_text;
 use crate::upgrade::primary::{Primary, query_without_timeout};
+use crate::upgrade::replication::query_text;
 use crate::upgrade::replication::wal_marker;
 use agent_core::units::HumanDuration;
 use agent_postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal, while_program_works};
@@ -48,7 +48,12 @@ pub(in crate::upgrade) async fn databases(old: &Session) -> Result<Vec<Database>
 
 /// Creates the upgrade's objects in a database: a marker that shows the subscriber's progress, and event triggers that
 /// reject schema changes, which logical replication does not copy.
-pub(in crate::upgrade) async fn prepare(session: &Session, system_id: &str, to: u32, level: u64) -> Result<(), String> {
+pub(in crate::upgrade) async fn prepare(
+    session: &Session,
+    system_id: &str,
+    to: u32,
+    level: u64,
+) -> Result<(), String> {
     let exists = format!(
         "SELECT 1 FROM pg_namespace WHERE nspname = {}",
         sql_literal(UPGRADE_SCHEMA)
@@ -171,12 +176,7 @@ impl ClientPrograms<'_> {
 
     /// Copies a database with its settings and schema. The schema is loaded in one transaction, so it is complete if
     /// the upgrade's schema exists.
-    pub async fn copy_schema(
-        &self,
-        old: &Primary,
-        new: &Primary,
-        database: &Database,
-    ) -> Result<(), String> {
+    pub async fn copy_schema(&self, old: &Primary, new: &Primary, database: &Database) -> Result<(), String> {
         let admin_session = new.open("postgres").await?;
         let action = "check for a database on the new cluster";
         let name = sql_literal(&database.name);
@@ -225,7 +225,8 @@ impl ClientPrograms<'_> {
             .into_iter()
             .filter_map(|row| row.into_iter().next()?)
             .collect();
-        let schema = omit_fixed_extension_schemas(&without_upgrade_objects(&schema), &fixed_schema_extensions);
+        let schema =
+            omit_fixed_extension_schemas(&without_upgrade_objects(&schema), &fixed_schema_extensions);
         let schema = tolerate_missing_functions(&schema).replacen(
             "\nCREATE SCHEMA pgctl;\n",
             "\nCREATE SCHEMA IF NOT EXISTS pgctl;\n",
@@ -297,7 +298,12 @@ impl ClientPrograms<'_> {
         let finished = async { tokio::join!(write, child.wait_with_output()).1 };
         let done = while_program_works(pid, PROGRAM_STALL_TIMEOUT, Box::pin(finished))
             .await
-            .ok_or_else(|| format!("{program} made no progress for {}", HumanDuration(PROGRAM_STALL_TIMEOUT)))?
+            .ok_or_else(|| {
+                format!(
+                    "{program} made no progress for {}",
+                    HumanDuration(PROGRAM_STALL_TIMEOUT)
+                )
+            })?
             .map_err(|error| format!("{program}: {error}"))?;
         let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
         if !done.status.success() {
@@ -372,7 +378,11 @@ fn omit_fixed_extension_schemas(schema: &str, fixed_schema: &[String]) -> String
         let name = definition
             .and_then(|rest| rest.split_once(" WITH SCHEMA "))
             .map(|(name, _)| name);
-        match name.filter(|name| fixed_schema.iter().any(|extension| quote_name(extension) == **name || extension == name)) {
+        match name.filter(|name| {
+            fixed_schema
+                .iter()
+                .any(|extension| quote_name(extension) == **name || extension == name)
+        }) {
             Some(name) => format!("CREATE EXTENSION IF NOT EXISTS {name};\n"),
             None => line.to_owned(),
         }
@@ -412,12 +422,20 @@ fn without_upgrade_objects(schema: &str) -> String {
 
 /// Updates the extensions after a file copy, which keeps their old versions. Returns an error for each one that could
 /// not be updated, and stays at its version.
-pub(in crate::upgrade) async fn update_extensions(new: &Primary, databases: &[Database]) -> Result<Vec<String>, String> {
+pub(in crate::upgrade) async fn update_extensions(
+    new: &Primary,
+    databases: &[Database],
+) -> Result<Vec<String>, String> {
     let outdated = "SELECT quote_ident(name) FROM pg_available_extensions WHERE installed_version <> default_version ORDER BY name";
     let mut failures = Vec::new();
     for database in databases {
         let session = new.open(&database.name).await?;
-        for name in query_without_timeout(&session, outdated).await?.into_iter().flatten().flatten() {
+        for name in query_without_timeout(&session, outdated)
+            .await?
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             // New members belong to the user that runs the script, and PostgreSQL records that user in their privileges.
             let update = format!(
                 "SELECT set_config('role', rolname, true) FROM pg_roles WHERE oid = 10; ALTER EXTENSION {name} UPDATE"

@@ -3,10 +3,10 @@
 //! From PostgreSQL 17 on, standbys synchronize slots automatically, but poll rarely on an idle server. Without this
 //! wait, a failover just after the cutover would make rollback impossible.
 
-use crate::upgrade::replication::{supports_failover_slots, slot_name};
-use crate::upgrade::primary::{Primary, query_without_timeout};
-use crate::upgrade::cutover::cutover_database::DatabasePair;
 use crate::config::HostPort;
+use crate::upgrade::cutover::cutover_database::DatabasePair;
+use crate::upgrade::primary::{Primary, query_without_timeout};
+use crate::upgrade::replication::{slot_name, supports_failover_slots};
 use agent_core::units::HumanDuration;
 use agent_postgres::{Session, sql_literal};
 use futures::future::join_all;
@@ -18,7 +18,10 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Makes every standby of `to` synchronize the new slots. Returns the standbys that timed out or failed.
-pub(in crate::upgrade) async fn synchronize_to_standbys(to: &Primary, pairs: &[DatabasePair]) -> Result<Vec<HostPort>, String> {
+pub(in crate::upgrade) async fn synchronize_to_standbys(
+    to: &Primary,
+    pairs: &[DatabasePair],
+) -> Result<Vec<HostPort>, String> {
     let Some(first) = pairs.first() else {
         return Ok(Vec::new());
     };
@@ -69,7 +72,12 @@ async fn advance_slots(primary: &Session, names: &str) -> Result<(), String> {
     query_without_timeout(primary, &sql).await.map(drop)
 }
 
-async fn wait_for_slot_copies(standby: &Primary, names: &str, count: usize, deadline: Instant) -> Result<(), String> {
+async fn wait_for_slot_copies(
+    standby: &Primary,
+    names: &str,
+    count: usize,
+    deadline: Instant,
+) -> Result<(), String> {
     let session = standby.open("postgres").await?;
     let copied = format!(
         "SELECT count(*) FROM pg_replication_slots WHERE slot_name IN ({names}) AND synced AND NOT temporary \

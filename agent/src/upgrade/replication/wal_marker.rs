@@ -1,8 +1,8 @@
 //! Proves that a subscriber has caught up without replicating a row, which a `FOR ALL TABLES` publication would also
 //! send to its own subscribers. `pgctl_upgrade.mark` is then a sequence. The proof is in `docs/safety.md`, "WAL marker".
 
-use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, slot_name, subscription_column, query_text};
 use crate::upgrade::replication::schema::Database;
+use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, query_text, slot_name, subscription_column};
 use agent_core::pg::Lsn;
 use agent_postgres::Session;
 

@@ -1,7 +1,7 @@
 //! Tests sessions that hold locks that a step needs.
 
 use super::crashing_agent::CrashPlan;
-use super::fixture::{RunOutcome, RolloutHarness};
+use super::fixture::{RolloutHarness, RunOutcome};
 use crate::fixture::on_each_version;
 use agent_core::cluster::{CancelFilter, RolloutLimits, RolloutPhase};
 use futures::future::join;
@@ -30,7 +30,12 @@ fn waiting_vacuum_full_does_not_block_readers() {
             longest
         };
         let (outcome, longest) = join(harness.run_agent(&CrashPlan::none()), reads).await;
-        assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{}", harness.message());
+        assert_eq!(
+            outcome,
+            RunOutcome::Settled(RolloutPhase::Done),
+            "{}",
+            harness.message()
+        );
         assert!(longest < Duration::from_secs(1), "a reader waited {longest:?}");
     });
 }
@@ -58,10 +63,18 @@ fn cancels_only_configured_blockers() {
                 .until("SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'metabase')")
                 .await;
             tokio::time::sleep(Duration::from_millis(500)).await;
-            other.rows("COMMIT").await.expect("the other session was not canceled");
+            other
+                .rows("COMMIT")
+                .await
+                .expect("the other session was not canceled");
         };
         let (outcome, ()) = join(harness.run_agent(&CrashPlan::none()), verify).await;
-        assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{}", harness.message());
+        assert_eq!(
+            outcome,
+            RunOutcome::Settled(RolloutPhase::Done),
+            "{}",
+            harness.message()
+        );
         assert!(named.rows("COMMIT").await.is_err(), "it was ended");
     });
 }

@@ -24,7 +24,10 @@ pub fn random(rng: &mut StdRng) -> String {
     let mut script = String::new();
     for _ in 0..rng.random_range(2..7) {
         if rng.random_ratio(1, 6) {
-            let (first, second) = (transactional_statement(rng, &mut remaining), transactional_statement(rng, &mut remaining));
+            let (first, second) = (
+                transactional_statement(rng, &mut remaining),
+                transactional_statement(rng, &mut remaining),
+            );
             let _ = writeln!(script, "BEGIN; {first}; {second}; COMMIT;");
         } else if rng.random_ratio(1, 2) {
             let _ = writeln!(script, "{};", transactional_statement(rng, &mut remaining));
@@ -81,11 +84,15 @@ fn standalone_statement(rng: &mut StdRng, remaining: &mut Remaining) -> String {
         8 => format!("REINDEX TABLE CONCURRENTLY {table}"),
         9 => format!("VACUUM (ANALYZE) {table}"),
         10 if !remaining.indexes.is_empty() => {
-            let index = remaining.indexes.remove(rng.random_range(0..remaining.indexes.len()));
+            let index = remaining
+                .indexes
+                .remove(rng.random_range(0..remaining.indexes.len()));
             format!("DROP INDEX CONCURRENTLY {index}")
         }
         11 if !remaining.partitions.is_empty() => {
-            let partition = remaining.partitions.remove(rng.random_range(0..remaining.partitions.len()));
+            let partition = remaining
+                .partitions
+                .remove(rng.random_range(0..remaining.partitions.len()));
             format!("ALTER TABLE parts DETACH PARTITION {partition} CONCURRENTLY")
         }
         12 => format!("ALTER TYPE mood ADD VALUE 'mood {number}'"),

@@ -80,7 +80,11 @@ impl CrashPlan {
     }
 
     fn next(&self, statement: &str) -> NextOutcome {
-        if self.only_statement.is_some_and(|only_statement| only_statement != statement) && !*self.dead.borrow() {
+        if self
+            .only_statement
+            .is_some_and(|only_statement| only_statement != statement)
+            && !*self.dead.borrow()
+        {
             return NextOutcome::Proceed;
         }
         match self.operations.fetch_add(1, Ordering::SeqCst) {
@@ -233,7 +237,10 @@ impl Consensus for CrashingConsensus {
     fn propose(&self, command: Command, _: Duration) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(async move {
             let apply = async { self.group.change(|state| state.apply(&command)) };
-            self.crash_plan.run_or_crash("", apply).await.map_err(ProposeError::Rejected)
+            self.crash_plan
+                .run_or_crash("", apply)
+                .await
+                .map_err(ProposeError::Rejected)
         })
     }
 

@@ -1,11 +1,11 @@
 //! The harness of the rollout tests: a database to change, and agents that run or crash against it.
 
-use super::crashing_agent::{CrashKind, CrashPlan, SharedState, CrashingConsensus, CrashingServer};
+use super::crashing_agent::{CrashKind, CrashPlan, CrashingConsensus, CrashingServer, SharedState};
 use super::other_sessions::OtherSessions;
 use crate::fixture::{Fixture, Node, TIMEOUT, conf};
 use agent_core::cluster::{
-    CancelFilter, ClusterState, Command, RolloutCommand, RolloutLimits, RolloutPhase, RolloutPlan, RolloutStep,
-    StepClass,
+    CancelFilter, ClusterState, Command, RolloutCommand, RolloutLimits, RolloutPhase, RolloutPlan,
+    RolloutStep, StepClass,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::pg::TimelineId;
@@ -147,7 +147,12 @@ impl RolloutHarness {
         let terminate =
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgctl-rollout'";
         let version = self.node.pg.server_version();
-        self.query(if version >= 140_000 { terminate_and_wait } else { terminate }).await;
+        self.query(if version >= 140_000 {
+            terminate_and_wait
+        } else {
+            terminate
+        })
+        .await;
         self.query(SETUP).await;
     }
 
@@ -194,7 +199,12 @@ impl RolloutHarness {
     }
 
     /// Starts a rollout with the given limits and cancellation filter.
-    pub fn start_rollout_with(&mut self, steps: &[RolloutStep], limits: RolloutLimits, cancel_only: CancelFilter) {
+    pub fn start_rollout_with(
+        &mut self,
+        steps: &[RolloutStep],
+        limits: RolloutLimits,
+        cancel_only: CancelFilter,
+    ) {
         self.changes += 1;
         let plan = RolloutPlan {
             name: "change.sql".to_owned(),
@@ -300,7 +310,15 @@ fn to_rollout_step(step: Step) -> RolloutStep {
         Class::DropIndex { index, if_exists } => StepClass::DropIndex { index, if_exists },
         Class::Reindex { relation } => StepClass::Reindex { relation },
         Class::Detach { parent, child } => StepClass::Detach { parent, child },
-        Class::Backfill { table, set: assignments, filter } => StepClass::Backfill { table, set: assignments, filter },
+        Class::Backfill {
+            table,
+            set: assignments,
+            filter,
+        } => StepClass::Backfill {
+            table,
+            set: assignments,
+            filter,
+        },
         Class::NonTransactional => StepClass::Outside,
     };
     RolloutStep {

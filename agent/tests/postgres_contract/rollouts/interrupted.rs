@@ -1,7 +1,7 @@
 //! Tests steps that are interrupted midway by a server error, a cancellation or an abort.
 
 use super::crashing_agent::CrashPlan;
-use super::fixture::{RunOutcome, RolloutHarness};
+use super::fixture::{RolloutHarness, RunOutcome};
 use crate::fixture::on_each_version;
 use agent_core::cluster::{RolloutPhase, StepClass};
 use futures::future::join;
@@ -40,13 +40,21 @@ fn backfill_updates_only_selected_rows_once() {
             "{}",
             harness.message()
         );
-        assert_eq!(harness.observer().query_value("SELECT sum(day) FROM days").await, "600");
+        assert_eq!(
+            harness.observer().query_value("SELECT sum(day) FROM days").await,
+            "600"
+        );
         assert!(harness.request_undo(), "nothing was changed");
         assert_eq!(harness.run_agent(&CrashPlan::none()).await, ABORTED);
 
         let steps = harness.plan("UPDATE ONLY base SET x = 1").await;
         harness.start_rollout(&steps);
-        assert_eq!(harness.run_agent(&CrashPlan::none()).await, DONE, "{}", harness.message());
+        assert_eq!(
+            harness.run_agent(&CrashPlan::none()).await,
+            DONE,
+            "{}",
+            harness.message()
+        );
         let changed = "SELECT string_agg(DISTINCT tableoid::regclass || ' ' || x, ', ') FROM base";
         assert_eq!(harness.observer().query_value(changed).await, "base 1, heir 0");
     });
@@ -104,7 +112,11 @@ fn failed_constraint_leaves_nothing_behind() {
             assert_eq!(harness.run_agent(&CrashPlan::none()).await, FAILED, "{statement}");
             let after = harness.snapshot().await;
             assert!(harness.request_undo(), "{statement}: {}", harness.message());
-            assert_eq!(harness.run_agent(&CrashPlan::none()).await, ABORTED, "{statement}");
+            assert_eq!(
+                harness.run_agent(&CrashPlan::none()).await,
+                ABORTED,
+                "{statement}"
+            );
             assert_eq!(harness.snapshot().await, before, "{statement}");
             assert_eq!(
                 after, with_note,
@@ -130,7 +142,12 @@ fn undo_keeps_preexisting_index() {
         harness.start_rollout(&steps);
         assert_eq!(harness.run_agent(&CrashPlan::none()).await, FAILED);
         assert!(harness.request_undo(), "{}", harness.message());
-        assert_eq!(harness.run_agent(&CrashPlan::none()).await, ABORTED, "{}", harness.message());
+        assert_eq!(
+            harness.run_agent(&CrashPlan::none()).await,
+            ABORTED,
+            "{}",
+            harness.message()
+        );
         let existing = "SELECT concat_ws(' ', to_regclass('orders_state'), to_regclass('orders_new'))";
         assert_eq!(harness.observer().query_value(existing).await, "orders_state");
     });
@@ -222,7 +239,8 @@ fn interrupted_reindex_cleans_up_toast_indexes() {
         };
         let (outcome, ()) = join(harness.run_agent(&CrashPlan::none()), interference).await;
         assert_eq!(outcome, DONE, "{}", harness.message());
-        let invalid_indexes = "SELECT string_agg(indexrelid::regclass::text, ', ') FROM pg_index WHERE NOT indisvalid";
+        let invalid_indexes =
+            "SELECT string_agg(indexrelid::regclass::text, ', ') FROM pg_index WHERE NOT indisvalid";
         assert_eq!(harness.observer().query_value(invalid_indexes).await, "");
     });
 }
@@ -240,7 +258,12 @@ fn tolerates_index_on_dropped_partition() {
             }
             steps[0].sql = vec!["CREATE INDEX CONCURRENTLY i ON parts_of_yesterday (x)".to_owned()];
             harness.start_rollout(&steps);
-            assert_eq!(harness.run_agent(&CrashPlan::none()).await, expected, "{}", harness.message());
+            assert_eq!(
+                harness.run_agent(&CrashPlan::none()).await,
+                expected,
+                "{}",
+                harness.message()
+            );
         }
     });
 }

@@ -4,22 +4,22 @@
 //! `PGCTL_ROLLOUT_DEATHS=all` tries every kind of crash at every point. The default is one kind at every eighth point.
 //! `PGCTL_ROLLOUT_SEEDS` sets the number of random changes, and `PGCTL_ROLLOUT_SEED` the first seed.
 
-mod changes;
-mod interrupted;
 mod blockers;
-mod leftovers;
+mod changes;
 mod crashing_agent;
-mod published;
 mod fixture;
+mod interrupted;
+mod leftovers;
 mod other_sessions;
+mod published;
 
 use crate::fixture::on_each_version;
 use agent_core::cluster::RolloutPhase;
 use agent_ports::SchemaServer;
 use crashing_agent::{CrashKind, CrashPlan};
+use fixture::{RolloutHarness, RunOutcome};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use fixture::{RunOutcome, RolloutHarness};
 
 /// A change with a step of every class.
 const CHANGE: &str = "
@@ -72,9 +72,16 @@ fn crash_at_any_point_gives_same_result() {
         println!("an agent does {operations} things for {} steps", steps.len());
         for number in 0..operations {
             let kinds = match number {
-                _ if all => vec![CrashKind::Before, CrashKind::During, CrashKind::After, CrashKind::WithServer],
+                _ if all => vec![
+                    CrashKind::Before,
+                    CrashKind::During,
+                    CrashKind::After,
+                    CrashKind::WithServer,
+                ],
                 _ if number % SERVER_CRASH_INTERVAL == 1 => vec![CrashKind::WithServer],
-                _ if number % CRASH_INTERVAL == 1 => vec![AGENT_CRASHES[(number / CRASH_INTERVAL) as usize % AGENT_CRASHES.len()]],
+                _ if number % CRASH_INTERVAL == 1 => {
+                    vec![AGENT_CRASHES[(number / CRASH_INTERVAL) as usize % AGENT_CRASHES.len()]]
+                }
                 _ => Vec::new(),
             };
             for crash in kinds {
@@ -89,7 +96,12 @@ fn crash_at_any_point_gives_same_result() {
                     stopped @ RunOutcome::Settled(_) => stopped,
                 };
                 let context = format!("death {crash:?} at {number}");
-                assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{context}: {}", harness.message());
+                assert_eq!(
+                    outcome,
+                    RunOutcome::Settled(RolloutPhase::Done),
+                    "{context}: {}",
+                    harness.message()
+                );
                 assert_eq!(harness.snapshot().await, baseline, "{context}");
             }
         }
@@ -112,7 +124,10 @@ fn in_flight_commit_is_not_repeated() {
             "BEGIN; UPDATE orders SET touched = touched + 1 WHERE id = 1; ALTER TABLE customers ADD COLUMN extra int; COMMIT",
         ] {
             let mut snapshots = Vec::new();
-            for crash_plan in [CrashPlan::none(), CrashPlan::at_statement("COMMIT", CrashKind::During)] {
+            for crash_plan in [
+                CrashPlan::none(),
+                CrashPlan::at_statement("COMMIT", CrashKind::During),
+            ] {
                 harness.reset().await;
                 harness.query(&slow_commit).await;
                 if crash_plan.kind != CrashKind::During {

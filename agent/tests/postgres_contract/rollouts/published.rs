@@ -2,7 +2,7 @@
 
 use super::CHANGE;
 use super::crashing_agent::{CrashKind, CrashPlan};
-use super::fixture::{RunOutcome, RolloutHarness};
+use super::fixture::{RolloutHarness, RunOutcome};
 use crate::fixture::on_each_version;
 use agent_core::cluster::RolloutPhase;
 
@@ -10,15 +10,25 @@ use agent_core::cluster::RolloutPhase;
 fn rollout_bookkeeping_is_not_published() {
     on_each_version(|fixture| async move {
         let mut harness = RolloutHarness::new(&fixture).await;
-        harness.query("CREATE PUBLICATION everything FOR ALL TABLES").await;
+        harness
+            .query("CREATE PUBLICATION everything FOR ALL TABLES")
+            .await;
         for crash in [CrashKind::Before, CrashKind::After] {
             harness.reset().await;
             let steps = harness.plan("UPDATE customers SET touched = touched + 1").await;
             harness.start_rollout(&steps);
-            assert_eq!(harness.run_agent(&CrashPlan::at_statement("COMMIT", crash)).await, RunOutcome::Crashed);
+            assert_eq!(
+                harness.run_agent(&CrashPlan::at_statement("COMMIT", crash)).await,
+                RunOutcome::Crashed
+            );
             harness.begin_epoch();
             let outcome = harness.run_agent(&CrashPlan::none()).await;
-            assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{}", harness.message());
+            assert_eq!(
+                outcome,
+                RunOutcome::Settled(RolloutPhase::Done),
+                "{}",
+                harness.message()
+            );
             assert!(
                 harness
                     .query("SELECT id FROM public.customers WHERE touched <> 1")
@@ -30,7 +40,12 @@ fn rollout_bookkeeping_is_not_published() {
         let steps = harness.plan(CHANGE).await;
         harness.start_rollout(&steps);
         let outcome = harness.run_agent(&CrashPlan::none()).await;
-        assert_eq!(outcome, RunOutcome::Settled(RolloutPhase::Done), "{}", harness.message());
+        assert_eq!(
+            outcome,
+            RunOutcome::Settled(RolloutPhase::Done),
+            "{}",
+            harness.message()
+        );
         for query in [
             "SELECT tablename FROM pg_publication_tables WHERE schemaname <> 'public'",
             "SELECT step FROM pgctl.rollout_steps WHERE rollout = 'change-1' OR bound IS NOT NULL",

@@ -95,7 +95,10 @@ async fn measure(args: &Args) -> Result<()> {
             other.signal_agent(Signal::SIGSTOP)?;
         }
         let fenced = wait_until("the server was fenced", DEADLINE, || async {
-            ensure!(logged_durations(node, AGENT_FENCE_MESSAGE, "took=").len() > before.0, "the agent has not logged a fence");
+            ensure!(
+                logged_durations(node, AGENT_FENCE_MESSAGE, "took=").len() > before.0,
+                "the agent has not logged a fence"
+            );
             Ok(())
         })
         .await;
@@ -104,7 +107,9 @@ async fn measure(args: &Args) -> Result<()> {
             other.signal_agent(Signal::SIGCONT)?;
         }
         fenced?;
-        let agent = logged_durations(node, AGENT_FENCE_MESSAGE, "took=").get(before.0).copied();
+        let agent = logged_durations(node, AGENT_FENCE_MESSAGE, "took=")
+            .get(before.0)
+            .copied();
         let agent = agent.context("the fence message has no duration")?;
         by_agent.push(agent);
         until_harmless.extend(logged_durations(node, AGENT_FENCE_MESSAGE, "powerless=").get(before.0));
@@ -120,8 +125,7 @@ async fn measure(args: &Args) -> Result<()> {
 
 fn print_summary(label: &str, mut times: Vec<Duration>) {
     times.sort();
-    if let (Some(min), Some(median), Some(max)) = (times.first(), times.get(times.len() / 2), times.last())
-    {
+    if let (Some(min), Some(median), Some(max)) = (times.first(), times.get(times.len() / 2), times.last()) {
         let count = times.len();
         println!("{label}: median {median:.1?}, from {min:.1?} to {max:.1?} ({count} fences)");
     }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use lab::{
-    Cluster, DEADLINE, ProxyChain, History, Lab, Mono, Target, Writer, WriterOptions, binaries, sql, verify,
+    Cluster, DEADLINE, History, Lab, Mono, ProxyChain, Target, Writer, WriterOptions, binaries, sql, verify,
     wait_until,
 };
 use serde_json::{Value, json};
@@ -139,7 +139,9 @@ async fn measure(args: &Args) -> Result<()> {
     eprintln!("built and copied within {sync_time:?}");
 
     let old_servers = cluster.pg_addresses();
-    let new_servers = old_servers.iter().map(|old| SocketAddr::new(old.ip(), old.port() + 1));
+    let new_servers = old_servers
+        .iter()
+        .map(|old| SocketAddr::new(old.ip(), old.port() + 1));
     let all: Vec<SocketAddr> = old_servers.iter().copied().chain(new_servers).collect();
     let proxies = match host {
         Some(host) => Some(ProxyChain::start(&lab, &cluster, host).await?),

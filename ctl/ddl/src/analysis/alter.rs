@@ -4,7 +4,9 @@ use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusi
 use super::safe_sql::{IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
 use super::type_change::EXPAND_HINT;
 use super::{Analyzer, LockMode, Severity, unchanged_note};
-use crate::model::{StatementKind, AlteredKind, ConstraintKind, Name, TableAction, TablePart, identifier, quote};
+use crate::model::{
+    AlteredKind, ConstraintKind, Name, StatementKind, TableAction, TablePart, identifier, quote,
+};
 
 /// The effect of one subcommand on its table.
 pub(super) struct Effect {
@@ -123,7 +125,12 @@ impl Analyzer<'_> {
 
     /// Combines the subcommands' safer forms into one fix: preparatory statements, a single ALTER TABLE, and follow-up
     /// statements. If that is impossible, appends the reason to the findings.
-    fn build_fix(&mut self, table: &Name, if_exists: bool, parts: &[(&TablePart, Replacement, Option<usize>)]) {
+    fn build_fix(
+        &mut self,
+        table: &Name,
+        if_exists: bool,
+        parts: &[(&TablePart, Replacement, Option<usize>)],
+    ) {
         let mut combined = SafeSql::default();
         let mut blocker = None;
         let mut dangers = Vec::new();

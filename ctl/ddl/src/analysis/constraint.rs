@@ -123,9 +123,10 @@ impl Analyzer<'_> {
         let message = format!("Building the constraint's index blocks reads and writes on {table}.");
         let (safe, instead) = match self.key_with_concurrent_index(table, constraint) {
             Ok(recipe) => (self.statements(table, &recipe), Replacement::SafeSql(recipe)),
-            Err(why) if self.catalog.partitioned(table) => {
-                (self.partitioned_key_sql(table, constraint), Replacement::Unavailable(why))
-            }
+            Err(why) if self.catalog.partitioned(table) => (
+                self.partitioned_key_sql(table, constraint),
+                Replacement::Unavailable(why),
+            ),
             Err(why) => (Vec::new(), Replacement::Unavailable(why)),
         };
         self.danger(table, "H41", message, safe.join("\n"));

@@ -2,21 +2,21 @@
 //! reports the risks as findings.
 
 mod alter;
-mod shadow_column;
-mod partition_bound;
 mod column;
 mod constraint;
 mod lock;
 mod other;
+mod partition_bound;
 mod partitions;
-mod safe_sql;
 mod relations;
+mod safe_sql;
+mod shadow_column;
 mod type_change;
 
 pub use lock::LockMode;
 
 use crate::catalog::{Catalog, PendingNames};
-use crate::model::{StatementKind, Name, Statement};
+use crate::model::{Name, Statement, StatementKind};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,7 @@
 //! Analyzes all statements other than ALTER TABLE, CREATE TABLE, CREATE INDEX and DROP.
 
+mod types;
+
 use super::lock::LockMode::{
     AccessExclusive, AccessShare, Exclusive, RowExclusive, RowShare, Share, ShareRowExclusive,
     ShareUpdateExclusive,
@@ -9,7 +11,7 @@ use crate::batches;
 use crate::catalog::Kind;
 use crate::catalog::functions::function_kind;
 use crate::model::{
-    StatementKind, ConstraintKind, DomainAction, IndexAction, Name, ReindexTarget, SequenceAction, Statement, TypeAction, quote,
+    ConstraintKind, IndexAction, Name, ReindexTarget, SequenceAction, Statement, StatementKind,
 };
 use crate::parse::insert_concurrently as concurrently_done;
 
@@ -143,7 +145,8 @@ impl Analyzer<'_> {
                     self.add_finding("H69", Severity::Warning, message, String::new());
                 }
             }
-            StatementKind::CreateStatistics { table: Some(table) } | StatementKind::Comment { table: Some(table) } => {
+            StatementKind::CreateStatistics { table: Some(table) }
+            | StatementKind::Comment { table: Some(table) } => {
                 let table = self.catalog.resolve(table);
                 self.lock(&table, ShareUpdateExclusive);
             }
@@ -452,78 +455,6 @@ impl Analyzer<'_> {
             self.danger(&view, "H67", message, String::new());
         } else {
             self.danger(&view, "H67", message, safe);
-        }
-    }
-
-    fn alter_domain(&mut self, domain: &Name, what: &DomainAction) {
-        let (scans, rule) = match what {
-            DomainAction::AddConstraint { not_valid: false, .. } | DomainAction::SetNotNull => (true, true),
-            DomainAction::ValidateConstraint(_) => (true, false),
-            _ => (false, false),
-        };
-        let domain = &self.catalog.resolve_type(domain);
-        if let DomainAction::Rename(_) | DomainAction::SetSchema(_) = what {
-            let message = format!("Clients that still use the old name of {domain} fail immediately.");
-            self.danger(domain, "H65", message, String::new());
-        }
-        if !scans || self.catalog.is_new(domain) {
-            return;
-        }
-        let users = self.catalog.users_of_domain(domain);
-        if self.catalog.complete && users.iter().all(|table| self.catalog.is_new(table)) {
-            return;
-        }
-        for table in &users {
-            self.lock(table, Share);
-            self.scan(table);
-        }
-        if rule {
-            let safe = match what {
-                DomainAction::AddConstraint { name, body, .. } => {
-                    let name = quote(&name.clone().unwrap_or_else(|| format!("{}_check", domain.name)));
-                    format!(
-                        "ALTER DOMAIN {domain} ADD CONSTRAINT {name} {body} NOT VALID;\n-- run off-peak, because validation still blocks writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {name};"
-                    )
-                }
-                _ => format!(
-                    "ALTER DOMAIN {domain} ADD CONSTRAINT {0} CHECK (VALUE IS NOT NULL) NOT VALID;\n-- run off-peak, because validation still blocks writes:\nALTER DOMAIN {domain} VALIDATE CONSTRAINT {0};",
-                    quote(&format!("{}_not_null", domain.name))
-                ),
-            };
-            let message = format!(
-                "Every table with a column of type {domain} is scanned while writes are blocked{}.",
-                if self.catalog.complete {
-                    String::new()
-                } else {
-                    "; use --schema to list the tables".to_owned()
-                }
-            );
-            self.danger(domain, "H66", message, safe);
-            if !self.catalog.complete {
-                self.analysis.scans.insert(domain.clone());
-            }
-        }
-    }
-
-    fn alter_type(&mut self, name: &Name, what: &TypeAction) {
-        let name = self.catalog.resolve_type(name);
-        match what {
-            TypeAction::RenameValue => {
-                let message =
-                    format!("Clients that still use the old enum label of {name} fail immediately.");
-                self.danger(&name, "H65", message, String::new());
-            }
-            TypeAction::Rename(_) | TypeAction::SetSchema(_) => {
-                let message = format!("Clients that still use the old name of {name} fail immediately.");
-                self.danger(&name, "H65", message, String::new());
-            }
-            TypeAction::Attribute => {
-                let message = format!(
-                    "Type {name} changes immediately for every table and function that uses it; typed tables are locked and rewritten."
-                );
-                self.add_relation_finding(&name, "H65", Severity::Warning, message, String::new());
-            }
-            TypeAction::AddValue(_) | TypeAction::Other => {}
         }
     }
 

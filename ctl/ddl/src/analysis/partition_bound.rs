@@ -48,7 +48,9 @@ impl Value {
         match (self, other) {
             (Value::Number(one), Value::Number(other)) => Some(one.cmp(other)),
             (Value::Text(one), Value::Text(other)) if one == other => Some(Ordering::Equal),
-            (Value::Text(one), Value::Text(other)) => Some(normalize_timestamp(one)?.cmp(&normalize_timestamp(other)?)),
+            (Value::Text(one), Value::Text(other)) => {
+                Some(normalize_timestamp(one)?.cmp(&normalize_timestamp(other)?))
+            }
             _ => None,
         }
     }
@@ -147,13 +149,14 @@ impl Bound {
         let range = ValueRange::from_checks(key, key_type, checks);
         match self {
             Bound::Range(from, to) => {
-                let below = from
-                    .as_ref()
-                    .zip(range.upper.as_ref())
-                    .is_some_and(|(from, (upper, included))| {
-                        upper.compare(&from.0)
-                            .is_some_and(|order| order.is_lt() || order.is_eq() && !included)
-                    });
+                let below =
+                    from.as_ref()
+                        .zip(range.upper.as_ref())
+                        .is_some_and(|(from, (upper, included))| {
+                            upper
+                                .compare(&from.0)
+                                .is_some_and(|order| order.is_lt() || order.is_eq() && !included)
+                        });
                 let above = to
                     .as_ref()
                     .zip(range.lower.as_ref())
@@ -194,7 +197,11 @@ impl BoundConditions {
                     .into_iter()
                     .partition(|value| matches!(value, [one] if one.is("null")));
                 let values: Option<Vec<&str>> = values.into_iter().map(text).collect();
-                return Some(BoundConditions::from_list(&key, &values?.join(", "), !nulls.is_empty()));
+                return Some(BoundConditions::from_list(
+                    &key,
+                    &values?.join(", "),
+                    !nulls.is_empty(),
+                ));
             }
             let from = strip(words, &["from"])?;
             let to = from.iter().position(|word| word.is("to"))?;
@@ -260,7 +267,9 @@ impl ValueRange {
         let mut range = ValueRange::default();
         for check in checks {
             // A condition that cannot be parsed proves nothing.
-            let _ = with_tokens("SELECT ", &check.sql, |words| range.add_condition(words, key, key_type));
+            let _ = with_tokens("SELECT ", &check.sql, |words| {
+                range.add_condition(words, key, key_type)
+            });
         }
         range
     }
@@ -292,7 +301,8 @@ impl ValueRange {
             }
             [name, word, list @ ..] if is_key(name, key) && word.is("in") => {
                 let values = unparenthesized(list).map(|list| split(list, ","));
-                let values = values.map(|list| list.into_iter().map(|value| constant(value, key_type)).collect());
+                let values =
+                    values.map(|list| list.into_iter().map(|value| constant(value, key_type)).collect());
                 self.one_of = values.unwrap_or(None).or(self.one_of.take());
             }
             [name, rest @ ..] if is_key(name, key) => {

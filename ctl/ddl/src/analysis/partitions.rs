@@ -2,8 +2,8 @@
 
 use super::Analyzer;
 use super::alter::Effect;
-use super::partition_bound::{Bound, BoundConditions, same_condition};
 use super::lock::LockMode::{AccessExclusive, ShareUpdateExclusive};
+use super::partition_bound::{Bound, BoundConditions, same_condition};
 use super::safe_sql::{Replacement, SafeSql};
 use crate::model::{ConstraintKind, Expr, Name, TypeName, identifier, quote};
 
@@ -85,7 +85,8 @@ impl Analyzer<'_> {
                 if let Some(default) = default.as_ref().filter(|_| default_scanned) {
                     conditions.push((default, rows.outside));
                 }
-                self.attach_with_checks(table, &child, bound, &conditions).join("\n")
+                self.attach_with_checks(table, &child, bound, &conditions)
+                    .join("\n")
             });
             if default_scanned || !self.catalog.is_new(&child) {
                 self.danger(table, "H56", message, safe);
@@ -170,7 +171,8 @@ impl Analyzer<'_> {
         let default = self.catalog.default_partition(table);
         // CONCURRENTLY requires PostgreSQL 14 and is not allowed if there is a default partition.
         let possible = default.is_none() && self.context.version >= 14;
-        let plain_detach = format!("SET lock_timeout = '100ms';\nALTER TABLE {table} DETACH PARTITION {child};");
+        let plain_detach =
+            format!("SET lock_timeout = '100ms';\nALTER TABLE {table} DETACH PARTITION {child};");
         if concurrently || finalize {
             self.lock(&child, AccessExclusive);
             if concurrently && !possible {

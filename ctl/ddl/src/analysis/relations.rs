@@ -3,7 +3,7 @@
 use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::{Analyzer, Severity};
 use crate::catalog::key_names;
-use crate::model::{StatementKind, ConstraintKind, DroppedKind, Name, Statement, identifier, quote};
+use crate::model::{ConstraintKind, DroppedKind, Name, Statement, StatementKind, identifier, quote};
 use crate::parse::{insert_concurrently as concurrently_built, without_if_not_exists};
 
 impl Analyzer<'_> {
@@ -126,9 +126,11 @@ impl Analyzer<'_> {
         } else {
             String::new()
         };
-        let exists = index
-            .as_ref()
-            .is_some_and(|index| self.catalog.indexes.contains_key(&table.in_same_schema(index.as_str())));
+        let exists = index.as_ref().is_some_and(|index| {
+            self.catalog
+                .indexes
+                .contains_key(&table.in_same_schema(index.as_str()))
+        });
         if *concurrently {
             self.lock(&table, ShareUpdateExclusive);
             if self.context.in_transaction {
@@ -396,7 +398,8 @@ impl Analyzer<'_> {
             } else {
                 ""
             };
-            let safe = format!("ALTER TABLE {parent} DETACH PARTITION {table}{modifier};\nDROP TABLE {table};");
+            let safe =
+                format!("ALTER TABLE {parent} DETACH PARTITION {table}{modifier};\nDROP TABLE {table};");
             self.danger(table, "H59", message, safe);
             return;
         }

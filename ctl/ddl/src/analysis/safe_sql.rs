@@ -100,7 +100,11 @@ impl Analyzer<'_> {
     ///
     /// # Errors
     /// Returns the reason why that is not possible.
-    pub(super) fn key_with_concurrent_index(&mut self, table: &Name, constraint: &Constraint) -> Result<SafeSql, &'static str> {
+    pub(super) fn key_with_concurrent_index(
+        &mut self,
+        table: &Name,
+        constraint: &Constraint,
+    ) -> Result<SafeSql, &'static str> {
         let Some(parts) = key_parts(&constraint.body) else {
             return Err("a concurrently built index cannot express all options of the constraint");
         };
@@ -110,8 +114,8 @@ impl Analyzer<'_> {
         let name = self.name_for(table, constraint);
         // The name may still belong to a constraint that the same statement drops. The index then gets a temporary
         // name, and USING INDEX renames it.
-        let taken =
-            self.names.dropped.contains(&name) || self.catalog.is_relation(&table.in_same_schema(name.as_str()));
+        let taken = self.names.dropped.contains(&name)
+            || self.catalog.is_relation(&table.in_same_schema(name.as_str()));
         let primary = matches!(constraint.kind, ConstraintKind::PrimaryKey { .. });
         let (keyword, label) = if primary {
             ("PRIMARY KEY", "pkey")
@@ -289,7 +293,11 @@ impl Analyzer<'_> {
 
     /// Adds a foreign key to a partitioned table before PostgreSQL 18. It is validated on each partition first, so the
     /// parent's constraint needs no scan.
-    pub(super) fn partitioned_foreign_key_sql(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
+    pub(super) fn partitioned_foreign_key_sql(
+        &mut self,
+        table: &Name,
+        constraint: &Constraint,
+    ) -> Vec<String> {
         let name = quote(&self.name_for(table, constraint));
         let body = &constraint.body;
         let mut steps = Vec::new();

@@ -34,7 +34,8 @@ impl Analyzer<'_> {
         let (mut filled_at_once, mut needs_not_null) = (false, not_null);
         let mut steps = Vec::new();
         if column.ty.is_serial() || column.generated == Some(Generated::Identity) {
-            let sequence = table.in_same_schema(self.catalog.choose_name(table, &column.name, "seq", &self.names));
+            let sequence =
+                table.in_same_schema(self.catalog.choose_name(table, &column.name, "seq", &self.names));
             let next = format!("nextval({})", pg_quote::literal(&sequence.to_string()));
             steps.push(format!("CREATE SEQUENCE {sequence} AS {ty};"));
             steps.push(self.alter(table, &[add]));
@@ -61,7 +62,11 @@ impl Analyzer<'_> {
         } else {
             filled_at_once = default.is_some();
             let default = default.map_or_else(String::new, |default| format!(" DEFAULT {}", default.sql));
-            let not_null = if filled_at_once && not_null { " NOT NULL" } else { "" };
+            let not_null = if filled_at_once && not_null {
+                " NOT NULL"
+            } else {
+                ""
+            };
             steps.push(self.alter(table, &[format!("{add}{default}{not_null}")]));
             if !filled_at_once && needs_not_null {
                 steps.push("-- backfill in batches, each committed; then:".to_owned());
@@ -164,7 +169,13 @@ impl Analyzer<'_> {
         steps.push(backfill_sql(table, &quote(&new), &value.sql));
         steps.extend(self.swap_columns_sql(table, column, &new));
         let function = table.in_same_schema(format!("{}_{new}", table.name));
-        steps.push(sync_function_sql("CREATE OR REPLACE", &function, table, column, &value.sql));
+        steps.push(sync_function_sql(
+            "CREATE OR REPLACE",
+            &function,
+            table,
+            column,
+            &value.sql,
+        ));
         steps.join("\n")
     }
 

@@ -54,7 +54,9 @@ impl Analyzer<'_> {
                 effect = Effect::rewriting();
             }
             TypeChangeCost::FreeInUtc => self.find_rebuilt_indexes(table, column, true, &mut rebuilds),
-            TypeChangeCost::Free { same_operators } => self.find_rebuilt_indexes(table, column, !same_operators, &mut rebuilds),
+            TypeChangeCost::Free { same_operators } => {
+                self.find_rebuilt_indexes(table, column, !same_operators, &mut rebuilds)
+            }
             TypeChangeCost::UnknownOftenFree => {
                 let message = format!(
                     "The current type of {column} is unknown. Changing to {ty} rewrites the table unless the current type is \
@@ -97,7 +99,10 @@ impl Analyzer<'_> {
             let safe = if effect.rewrite || rebuilds.needs_shadow_column {
                 shadow
             } else {
-                rebuilds.safe_form.actions.insert(rebuilds.dropped, sql.to_owned());
+                rebuilds
+                    .safe_form
+                    .actions
+                    .insert(rebuilds.dropped, sql.to_owned());
                 self.statements(table, &rebuilds.safe_form).join("\n")
             };
             for (rule, message) in rebuilds.dangers {
@@ -109,7 +114,13 @@ impl Analyzer<'_> {
 
     /// Finds the indexes that are rebuilt although the table is not rewritten (H26, H27). `operators` is whether the
     /// type's operators change.
-    fn find_rebuilt_indexes(&self, table: &Name, column: &str, operators: bool, rebuilds: &mut DependentRebuilds) {
+    fn find_rebuilt_indexes(
+        &self,
+        table: &Name,
+        column: &str,
+        operators: bool,
+        rebuilds: &mut DependentRebuilds,
+    ) {
         for (name, index) in self.catalog.indexes_of(table) {
             let keyed = index.keys.iter().flatten().any(|key| key == column);
             let computed = index.expressions.iter().any(|expr| expr.mentions(column));
@@ -166,7 +177,12 @@ impl Analyzer<'_> {
         }
     }
 
-    fn find_revalidated_foreign_keys(&mut self, table: &Name, column: &str, rebuilds: &mut DependentRebuilds) {
+    fn find_revalidated_foreign_keys(
+        &mut self,
+        table: &Name,
+        column: &str,
+        rebuilds: &mut DependentRebuilds,
+    ) {
         let mut others: Vec<(Name, Name, Constraint)> = Vec::new();
         for constraint in self
             .catalog

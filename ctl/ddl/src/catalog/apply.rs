@@ -1,7 +1,7 @@
 //! Applies statements to the catalog. Only details that the analysis of later statements needs are tracked.
 
 use super::{Catalog, Domain, Index, Kind, PendingNames, Sequence, Table, Trigger};
-use crate::model::{StatementKind, DomainAction, DroppedKind, IndexAction, Name, TypeAction, identifier};
+use crate::model::{DomainAction, DroppedKind, IndexAction, Name, StatementKind, TypeAction, identifier};
 
 impl Catalog {
     /// Updates the catalog with the effects of a statement.
@@ -29,9 +29,9 @@ impl Catalog {
                 ..
             } => {
                 let table = self.resolve(table);
-                let name = index
-                    .clone()
-                    .unwrap_or_else(|| self.choose_name(&table, &key_names(keys), "idx", &PendingNames::default()));
+                let name = index.clone().unwrap_or_else(|| {
+                    self.choose_name(&table, &key_names(keys), "idx", &PendingNames::default())
+                });
                 let index = Index {
                     table: table.clone(),
                     unique: *unique,

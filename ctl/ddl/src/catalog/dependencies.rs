@@ -46,7 +46,10 @@ impl Catalog {
             }
             at += 1;
         }
-        let descendants: Vec<Name> = inheritance_tree.iter().flat_map(|name| self.descendants(name)).collect();
+        let descendants: Vec<Name> = inheritance_tree
+            .iter()
+            .flat_map(|name| self.descendants(name))
+            .collect();
         inheritance_tree.extend(descendants);
         inheritance_tree
     }
@@ -126,7 +129,9 @@ impl Catalog {
                 todo.extend(self.functions.get(word).map(|function| &function.body));
                 if body.has_query() {
                     // Skip materialized views: they store their rows, so reading one does not read its sources.
-                    let relations = self.relations_named(word).filter_map(|name| self.tables.get(name));
+                    let relations = self
+                        .relations_named(word)
+                        .filter_map(|name| self.tables.get(name));
                     todo.extend(
                         relations
                             .filter(|table| table.kind == Kind::View)

@@ -1,7 +1,7 @@
 //! Tracks which new tables are still empty. Validating their foreign keys does not read the referenced table.
 
 use super::{Catalog, Kind};
-use crate::model::{StatementKind, Name, TableAction};
+use crate::model::{Name, StatementKind, TableAction};
 
 impl Catalog {
     /// Whether the current file created the table and all of its partitions, and cannot have added rows to them.
@@ -40,7 +40,9 @@ impl Catalog {
                 }
             }
             StatementKind::Query { calls, .. } if !calls.is_empty() => self.mark_all_filled(),
-            StatementKind::Opaque { .. } | StatementKind::PsqlCommand(_) | StatementKind::Unparsed { .. } => self.mark_all_filled(),
+            StatementKind::Opaque { .. } | StatementKind::PsqlCommand(_) | StatementKind::Unparsed { .. } => {
+                self.mark_all_filled()
+            }
             _ => {}
         }
     }

@@ -1,21 +1,21 @@
 //! An in-memory model of the schema, built from a dump and from the statements analyzed so far.
 
 pub(crate) mod apply;
+mod dependencies;
 mod empty_tables;
 pub(crate) mod functions;
-mod references;
-mod dependencies;
 mod naming;
+mod references;
 mod renames;
 mod tables;
 mod type_change;
 
 pub(crate) use apply::key_names;
-use functions::FunctionKind;
-use references::{Link, Links};
 pub use dependencies::{Function, Trigger};
+use functions::FunctionKind;
 pub use naming::PendingNames;
-pub use type_change::{TypeChangeCost, Domains, type_change};
+use references::{Link, Links};
+pub use type_change::{Domains, TypeChangeCost, type_change};
 
 use crate::model::{Body, Column, Constraint, ConstraintKind, Expr, Name, TypeName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -203,7 +203,9 @@ impl Catalog {
     /// Returns the tables and views of a schema.
     pub fn in_schema(&self, schema: &str) -> impl Iterator<Item = &Name> {
         let normalized_schema = Name::new(Some(schema.to_owned()), "").schema;
-        self.tables.keys().filter(move |name| name.schema == normalized_schema)
+        self.tables
+            .keys()
+            .filter(move |name| name.schema == normalized_schema)
     }
 
     /// Returns the direct partitions of a table.

@@ -96,7 +96,10 @@ pub(super) fn object_name(first: &str, second: &str, label: &str) -> String {
             second_len -= 1;
         }
     }
-    let (first, second) = (identifier::clip(first, first_len), identifier::clip(second, second_len));
+    let (first, second) = (
+        identifier::clip(first, first_len),
+        identifier::clip(second, second_len),
+    );
     if second.is_empty() {
         format!("{first}_{label}")
     } else {

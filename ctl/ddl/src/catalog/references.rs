@@ -44,7 +44,10 @@ impl Links {
             }
         }
         for link in &links {
-            self.incoming.entry(link.clone()).or_default().insert(from.clone());
+            self.incoming
+                .entry(link.clone())
+                .or_default()
+                .insert(from.clone());
         }
         if !links.is_empty() {
             self.outgoing.insert(from.clone(), links);

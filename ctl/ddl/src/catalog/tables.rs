@@ -3,7 +3,8 @@
 use super::naming::object_name;
 use super::{Catalog, Index, Kind, PendingNames, Sequence, Table};
 use crate::model::{
-    StatementKind, AlteredKind, Column, Constraint, ConstraintKind, DroppedKind, Name, SequenceAction, TableAction,
+    AlteredKind, Column, Constraint, ConstraintKind, DroppedKind, Name, SequenceAction, StatementKind,
+    TableAction,
 };
 
 impl Catalog {

@@ -115,7 +115,9 @@ fn cost_from_unknown_type(new: &TypeName) -> TypeChangeCost {
         return TypeChangeCost::UnknownLikelyRewrite;
     }
     match (new.base.as_str(), new.mods.as_slice()) {
-        ("text" | "varchar" | "numeric" | "varbit" | "citext" | "inet", []) => TypeChangeCost::UnknownOftenFree,
+        ("text" | "varchar" | "numeric" | "varbit" | "citext" | "inet", []) => {
+            TypeChangeCost::UnknownOftenFree
+        }
         _ => TypeChangeCost::UnknownLikelyRewrite,
     }
 }

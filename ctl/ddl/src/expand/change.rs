@@ -1,6 +1,6 @@
 //! Parses the requested change from a script of ordinary ALTER TABLE statements.
 
-use crate::model::{StatementKind, AlteredKind, Name, Statement, TableAction, TablePart, identifier};
+use crate::model::{AlteredKind, Name, Statement, StatementKind, TableAction, TablePart, identifier};
 use crate::parse::script;
 use std::collections::BTreeMap;
 
@@ -80,7 +80,11 @@ pub fn changes(files: &[(String, String)]) -> Result<Change, Vec<String>> {
     }
 }
 
-fn add_statement(change: &mut Change, statement: &Statement, comments: &[(usize, String)]) -> Result<(), String> {
+fn add_statement(
+    change: &mut Change,
+    statement: &Statement,
+    comments: &[(usize, String)],
+) -> Result<(), String> {
     match &statement.kind {
         StatementKind::Unparsed { line, reason } => Err(format!("could not parse the statement (line {line}): {reason}")),
         // Ignore the script's transaction control. The rollout defines its own transactions.

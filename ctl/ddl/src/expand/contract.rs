@@ -1,8 +1,8 @@
 //! Generates the contraction steps, which check that one version is unused and then remove it.
 
+use super::create_version::{drop_shadow_columns, exclusive_locks};
 use super::facts::{Facts, State, TableFacts, Version};
-use super::create_version::{exclusive_locks, drop_shadow_columns};
-use super::partitions::{with_current_partitions, local_dependents};
+use super::partitions::{local_dependents, with_current_partitions};
 use super::usage::{recent_write_check, watch};
 use super::{Expansion, Shadow, Table, functions, literal, transaction};
 use crate::model::quote;
@@ -78,7 +78,10 @@ pub fn contract(
                 if options.unused_for_s.is_some() {
                     errors.extend(broken_trigger_errors(table, current));
                 }
-                remaining.push((without_dropped_objects(&with_current_partitions(table, facts), current), old_views));
+                remaining.push((
+                    without_dropped_objects(&with_current_partitions(table, facts), current),
+                    old_views,
+                ));
             }
             // An interrupted attempt has already contracted this table.
             (Keep::New, _) if version.state == State::Contracting => {}
@@ -86,7 +89,9 @@ pub fn contract(
                 "{}: the table has changed since the version was opened; check its definition",
                 table.sql()
             )),
-            (Keep::Old, Some(_)) | (Keep::Tables, _) => remaining.push((with_current_partitions(table, facts), Vec::new())),
+            (Keep::Old, Some(_)) | (Keep::Tables, _) => {
+                remaining.push((with_current_partitions(table, facts), Vec::new()))
+            }
             (Keep::Old, None) => {}
         }
     }
@@ -143,7 +148,10 @@ pub fn drop_helper_objects(expansion: &Expansion) -> Vec<String> {
         expansion.schema()
     ));
     for which in ["old", "new"] {
-        sql.push(format!("DROP SEQUENCE IF EXISTS {}", expansion.usage_marker(which)));
+        sql.push(format!(
+            "DROP SEQUENCE IF EXISTS {}",
+            expansion.usage_marker(which)
+        ));
     }
     sql
 }
@@ -194,7 +202,8 @@ fn check_new_dependents(
             |columns: &Option<Vec<i32>>| columns.as_ref().is_some_and(|columns| columns.contains(&number));
         for index in facts.indexes.iter().filter(|index| uses_column(&index.columns)) {
             let planned = table.indexes.iter().find(|planned| planned.name == index.name);
-            let twin = planned.and_then(|planned| facts.indexes.iter().find(|facts| facts.name == planned.twin));
+            let twin =
+                planned.and_then(|planned| facts.indexes.iter().find(|facts| facts.name == planned.twin));
             match twin {
                 Some(twin) if twin.valid => {}
                 Some(twin) => not_valid.push(format!(
@@ -432,7 +441,10 @@ fn promote_shadow_column(table: &Table, new_name: &str, shadow: &Shadow) -> Vec<
     if let Some(check_name) = &shadow.not_null {
         // The validated CHECK constraint lets this skip the table scan.
         sql.push(format!("ALTER TABLE {name} ALTER COLUMN {column} SET NOT NULL"));
-        sql.push(format!("ALTER TABLE {name} DROP CONSTRAINT {}", quote(check_name)));
+        sql.push(format!(
+            "ALTER TABLE {name} DROP CONSTRAINT {}",
+            quote(check_name)
+        ));
     }
     if let Some(identity) = &shadow.identity {
         sql.push(format!(

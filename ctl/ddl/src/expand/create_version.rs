@@ -1,7 +1,7 @@
 //! Generates the steps that open a new schema version. They leave the old version unchanged, and each can be undone.
 
 use super::contract::drop_helper_objects;
-use super::functions::{self, conversion_sql, backfill_function, first_function, last_function};
+use super::functions::{self, backfill_function, conversion_sql, first_function, last_function};
 use super::{Expansion, Index, IndexPart, NO_UNDO, Table, basic_step, literal, transaction, views};
 use crate::model::quote;
 use crate::plan::{Class, Step};
@@ -55,7 +55,10 @@ fn register(expansion: &Expansion) -> Result<Step, serde_json::Error> {
     let version = literal(&expansion.version);
     let mut sql = vec![format!("CREATE SCHEMA {schema}")];
     for side in ["old", "new"] {
-        sql.push(format!("CREATE SEQUENCE {} MINVALUE 0", expansion.usage_marker(side)));
+        sql.push(format!(
+            "CREATE SEQUENCE {} MINVALUE 0",
+            expansion.usage_marker(side)
+        ));
     }
     sql.push(functions::create_usage_recorder(expansion));
     sql.push(format!(
@@ -110,7 +113,12 @@ fn add_shadow_columns(expansion: &Expansion, table: &Table, number: usize) -> St
     // The trigger must also fire for rows applied by a subscription.
     sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
     if table.partitioned {
-        sql.extend(table.indexes.iter().flat_map(|index| create_parent_indexes(table, index)));
+        sql.extend(
+            table
+                .indexes
+                .iter()
+                .flat_map(|index| create_parent_indexes(table, index)),
+        );
     }
     let mut undo = vec![format!("DROP TRIGGER {trigger} ON {name}")];
     undo.push(drop_shadow_columns(table));

@@ -5,9 +5,9 @@ use crate::model::{identifier, quote};
 use serde::{Deserialize, Serialize};
 
 /// The query that returns [`Facts`]. The placeholder `:tables` is a text array, and `:role` is a text value.
-pub const FACTS_SQL: &str = include_str!("facts.sql");
+pub const FACTS_SQL: &str = include_str!("../../../../libs/core/src/rollout/facts.sql");
 /// The query that returns a list of [`Version`]. It requires the table `pgctl.versions` to exist.
-pub const VERSIONS_SQL: &str = include_str!("versions.sql");
+pub const VERSIONS_SQL: &str = include_str!("../../../../libs/core/src/rollout/versions.sql");
 
 /// The result of `FACTS_SQL`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

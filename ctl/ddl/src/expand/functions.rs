@@ -46,7 +46,12 @@ pub fn backfill_function(expansion: &Expansion, table: &Table, number: usize) ->
         .shadows()
         .map(|(column, shadow)| format!("  NEW.{} := {};", quote(&shadow.name), up(table, column, shadow)))
         .collect();
-    create_function_sql(expansion, &function_name(expansion, number, "last"), "", &lines.join("\n"))
+    create_function_sql(
+        expansion,
+        &function_name(expansion, number, "last"),
+        "",
+        &lines.join("\n"),
+    )
 }
 
 /// Returns the trigger function that copies writes by the new application to the old columns.

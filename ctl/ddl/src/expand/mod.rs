@@ -19,19 +19,19 @@
 
 mod change;
 mod contract;
+mod create_version;
 mod facts;
 mod functions;
-mod create_version;
 mod partitions;
-mod validate;
-mod usage;
-mod views;
 mod rename_columns;
+mod usage;
+mod validate;
+mod views;
 
 pub use change::{Change, ColumnChange, TableChange, changes};
 pub use contract::{Contraction, Keep, contract};
-pub use facts::{FACTS_SQL, Facts, Grant, State, TableFacts, VERSIONS_SQL, Version};
 pub use create_version::steps;
+pub use facts::{FACTS_SQL, Facts, Grant, State, TableFacts, VERSIONS_SQL, Version};
 pub use validate::{Overrides, ValidatedExpansion, validate_change};
 
 use crate::model::quote;

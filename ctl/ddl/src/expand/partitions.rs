@@ -2,8 +2,8 @@
 //! objects are reported as blockers.
 
 use super::facts::{Facts, IndexFacts, TableFacts};
-use super::validate::{TableValidator, replacement_name};
 use super::rename_columns::rename_columns;
+use super::validate::{TableValidator, replacement_name};
 use super::{IndexPart, Table};
 use crate::model::quote;
 use std::collections::BTreeMap;
@@ -26,7 +26,11 @@ impl TableValidator<'_> {
             .collect();
         let partition_facts: Vec<&TableFacts> = facts.partitions_of(&root.schema, &root.name).collect();
         for relation in std::iter::once(root).chain(partition_facts.iter().copied()) {
-            for column in relation.partition_key.iter().filter(|it| changed.contains_key(*it)) {
+            for column in relation
+                .partition_key
+                .iter()
+                .filter(|it| changed.contains_key(*it))
+            {
                 self.reject(format!(
                     "{} is partitioned by {column}, and PostgreSQL cannot change the type of a partition key; create a new table and move the rows",
                     relation.sql()
@@ -72,7 +76,12 @@ impl TableValidator<'_> {
             let mut above = BTreeMap::from([((root.schema.clone(), index.name.clone()), twin)]);
             for partition in &partition_facts {
                 for part in &partition.indexes {
-                    let Some(parent_index) = part.above.as_ref().and_then(|parent_index| above.get(parent_index)).cloned() else {
+                    let Some(parent_index) = part
+                        .above
+                        .as_ref()
+                        .and_then(|parent_index| above.get(parent_index))
+                        .cloned()
+                    else {
                         continue;
                     };
                     let twin_name = replacement_name(&part.name, &mut taken);

@@ -34,7 +34,10 @@ pub fn rename_columns(sql: &str, mut new_name: impl FnMut(&str) -> Option<String
             && !before.to_ascii_lowercase().ends_with("collate ")
             && !after.trim_start().starts_with('(')
             && !after.starts_with('.');
-        match folded.filter(|_| may_be_column).and_then(|folded| new_name(&folded)) {
+        match folded
+            .filter(|_| may_be_column)
+            .and_then(|folded| new_name(&folded))
+        {
             Some(replacement) => text.push_str(&quote(&replacement)),
             None => text.push_str(word),
         }

@@ -416,7 +416,8 @@ impl TableValidator<'_> {
                 continue;
             };
             // Views of earlier versions are dropped when this version is contracted.
-            let is_earlier_version = |schema: &String| self.versions.iter().any(|version| version.version == *schema);
+            let is_earlier_version =
+                |schema: &String| self.versions.iter().any(|version| version.version == *schema);
             if !dependent.view_schema.as_ref().is_some_and(is_earlier_version) {
                 let object = dependent.describe();
                 let hint = if dependent.publication.is_some() {

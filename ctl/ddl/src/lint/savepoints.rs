@@ -1,7 +1,7 @@
 //! Restores the catalog when a script rolls back a transaction or rolls back to a savepoint.
 
 use crate::catalog::Catalog;
-use crate::model::{StatementKind, Statement};
+use crate::model::{Statement, StatementKind};
 
 /// Catalog snapshots taken at BEGIN and at each savepoint.
 pub struct Savepoints {
@@ -13,9 +13,12 @@ pub struct Savepoints {
 
 impl Savepoints {
     pub fn new(statements: &[Statement], in_transaction: bool, catalog: &Catalog) -> Savepoints {
-        let enabled = statements
-            .iter()
-            .any(|statement| matches!(statement.kind, StatementKind::Rollback | StatementKind::RollbackTo(_)));
+        let enabled = statements.iter().any(|statement| {
+            matches!(
+                statement.kind,
+                StatementKind::Rollback | StatementKind::RollbackTo(_)
+            )
+        });
         let begun = (enabled && in_transaction).then(|| (None, catalog.clone()));
         Savepoints {
             enabled,
@@ -25,8 +28,12 @@ impl Savepoints {
 
     pub fn apply(&mut self, kind: &StatementKind, catalog: &mut Catalog) {
         match kind {
-            StatementKind::Begin if self.enabled && self.snapshots.is_empty() => self.snapshots.push((None, catalog.clone())),
-            StatementKind::Savepoint(name) if self.enabled => self.snapshots.push((Some(name.clone()), catalog.clone())),
+            StatementKind::Begin if self.enabled && self.snapshots.is_empty() => {
+                self.snapshots.push((None, catalog.clone()))
+            }
+            StatementKind::Savepoint(name) if self.enabled => {
+                self.snapshots.push((Some(name.clone()), catalog.clone()))
+            }
             StatementKind::RollbackTo(name) => {
                 let point = |(known, _): &(Option<String>, Catalog)| known.as_ref() == Some(name);
                 if let Some(at) = self.snapshots.iter().rposition(point) {

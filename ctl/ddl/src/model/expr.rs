@@ -82,6 +82,7 @@ impl Expr {
                 last.eq_ignore_ascii_case(keyword).then_some(rest)
             });
         matches!(self.names.as_slice(), [name, _, _, _] if name == column)
-            && operand.is_some_and(|operand| identifier::is_identifier_for(operand.trim_matches(padding), column))
+            && operand
+                .is_some_and(|operand| identifier::is_identifier_for(operand.trim_matches(padding), column))
     }
 }

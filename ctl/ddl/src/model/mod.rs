@@ -1,15 +1,18 @@
 //! A parser-independent model of SQL statements. Only the `read` module sees the parser's syntax tree.
 
-mod statement;
 mod expr;
 pub(crate) mod identifier;
 mod name;
+mod statement;
 mod table;
 mod type_name;
 
-pub use statement::{StatementKind, AlteredKind, DomainAction, DroppedKind, IndexAction, ReindexTarget, SequenceAction, TypeAction};
 pub use expr::{Body, Expr};
-pub use name::{Name, is_reserved, quote, quote_list, rename_identifier, display_name};
+pub use name::{Name, display_name, is_reserved, quote, quote_list, rename_identifier};
+pub use statement::{
+    AlteredKind, DomainAction, DroppedKind, IndexAction, ReindexTarget, SequenceAction, StatementKind,
+    TypeAction,
+};
 pub use table::{Column, Constraint, ConstraintKind, Generated, TableAction, TablePart};
 pub use type_name::TypeName;
 

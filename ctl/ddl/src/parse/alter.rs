@@ -2,7 +2,7 @@
 
 use super::names::unquoted;
 use super::tokens::Cursor;
-use crate::model::{StatementKind, AlteredKind, TableAction, TablePart};
+use crate::model::{AlteredKind, StatementKind, TableAction, TablePart};
 
 impl Cursor<'_, '_> {
     /// Parses the text after `ALTER TABLE`, `ALTER VIEW` and similar commands.

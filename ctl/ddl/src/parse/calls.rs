@@ -52,7 +52,8 @@ pub fn calls(tokens: &[SqlToken<'_>]) -> Vec<String> {
 
 fn is_keyword(word: &SqlToken<'_>) -> bool {
     word.kind == SqlTokenKind::Plain
-        && (function_kind(&word.folded) == Some(FunctionKind::Keyword) || UNRESERVED_KEYWORDS.contains(&word.folded.as_str()))
+        && (function_kind(&word.folded) == Some(FunctionKind::Keyword)
+            || UNRESERVED_KEYWORDS.contains(&word.folded.as_str()))
 }
 
 /// Returns whether the name after `before` is a type or an alias, as in `x::kind(3)`, `CAST(x AS kind(3))`, `FROM f()

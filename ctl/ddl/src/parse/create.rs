@@ -1,7 +1,7 @@
 //! Parses CREATE statements for relations, functions, operators and triggers.
 
 use super::tokens::Cursor;
-use crate::model::{StatementKind, Body, Name};
+use crate::model::{Body, Name, StatementKind};
 
 impl Cursor<'_, '_> {
     /// Parses the text after `CREATE [TEMP] TABLE`.
@@ -98,7 +98,9 @@ impl Cursor<'_, '_> {
         for mut part in self.subcursor(inner).list() {
             let key_tokens = part.rest();
             let is_column = key_tokens.first().is_some_and(super::tokens::SqlToken::is_name)
-                && !key_tokens.get(1).is_some_and(|next| next.is("(") && !key_tokens[0].is("("));
+                && !key_tokens
+                    .get(1)
+                    .is_some_and(|next| next.is("(") && !key_tokens[0].is("("));
             if is_column {
                 keys.push(part.ident());
             } else {

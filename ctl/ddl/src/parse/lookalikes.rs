@@ -1,7 +1,7 @@
 //! Pasted characters that look like SQL whitespace or punctuation. The server reads them as part of an identifier.
 
 use super::SqlToken;
-use crate::model::{StatementKind, Column};
+use crate::model::{Column, StatementKind};
 use crate::text::line_breaks;
 use squawk_lexer::{TokenKind, tokenize};
 

@@ -8,23 +8,23 @@ mod calls;
 mod column;
 mod constraint;
 mod create;
+mod fragments;
 mod lookalikes;
 mod names;
 mod other;
-mod fragments;
 mod statement;
 mod syntax;
 mod tokens;
 
-pub(crate) use lookalikes::first_lookalike;
 pub use fragments::{
-    IndexParts, KeyParts, Subquery, UpdateParts, pin_current_time, insert_concurrently, index_parts, key_parts,
-    update_parts, without_if_not_exists,
+    IndexParts, KeyParts, Subquery, UpdateParts, index_parts, insert_concurrently, key_parts,
+    pin_current_time, update_parts, without_if_not_exists,
 };
+pub(crate) use lookalikes::first_lookalike;
 pub(crate) use tokens::{SqlToken, SqlTokenKind};
 
-use crate::model::{StatementKind, Statement};
-use crate::text::{Comment, Segment, SegmentKind, strip_down_sections, split};
+use crate::model::{Statement, StatementKind};
+use crate::text::{Comment, Segment, SegmentKind, split, strip_down_sections};
 
 /// A parsed script.
 #[derive(Debug, Clone)]
@@ -86,7 +86,9 @@ fn parse(sql: &str) -> Result<StatementKind, syntax::ParseError> {
 
 fn statement(piece: &Segment<'_>) -> Statement {
     let kind = match piece.kind {
-        SegmentKind::PsqlCommand => StatementKind::PsqlCommand(piece.text.split_whitespace().next().unwrap_or("\\").to_owned()),
+        SegmentKind::PsqlCommand => {
+            StatementKind::PsqlCommand(piece.text.split_whitespace().next().unwrap_or("\\").to_owned())
+        }
         SegmentKind::Unterminated(what) => StatementKind::Unparsed {
             line: piece.line,
             reason: format!("unterminated {what}; the rest of the file was not read"),

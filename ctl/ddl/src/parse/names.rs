@@ -74,7 +74,9 @@ impl Cursor<'_, '_> {
             schema = words.pop();
             words.push(self.ident()?);
         }
-        let quoted = begin.first().is_some_and(|word| word.kind == SqlTokenKind::Quoted);
+        let quoted = begin
+            .first()
+            .is_some_and(|word| word.kind == SqlTokenKind::Quoted);
         match words[0].as_str() {
             _ if schema.is_some() || quoted => {}
             "double" if self.at("precision") => words.extend(self.ident()),
@@ -196,7 +198,9 @@ impl Cursor<'_, '_> {
                 // Skip an optional alias and its column list. Another table may follow.
                 rest.parens();
                 rest.eat("as");
-                if !rest.at(",") && rest.peek().is_some_and(super::tokens::SqlToken::is_name) && !ends_from_item(&rest)
+                if !rest.at(",")
+                    && rest.peek().is_some_and(super::tokens::SqlToken::is_name)
+                    && !ends_from_item(&rest)
                 {
                     rest.next();
                     rest.parens();

@@ -2,7 +2,7 @@
 
 use super::calls::calls;
 use super::tokens::{Cursor, SqlTokenKind};
-use crate::model::{StatementKind, DomainAction, Name, SequenceAction, TypeAction};
+use crate::model::{DomainAction, Name, SequenceAction, StatementKind, TypeAction};
 
 impl Cursor<'_, '_> {
     pub fn alter_sequence(&mut self) -> Option<StatementKind> {
@@ -344,5 +344,8 @@ impl Cursor<'_, '_> {
 }
 
 fn changes_rows(kind: &StatementKind) -> bool {
-    matches!(kind, StatementKind::Insert { .. } | StatementKind::Update { .. } | StatementKind::Delete { .. })
+    matches!(
+        kind,
+        StatementKind::Insert { .. } | StatementKind::Update { .. } | StatementKind::Delete { .. }
+    )
 }

@@ -1,13 +1,15 @@
 //! Determines the kind of a statement from its leading keywords, and parses DROP and utility commands.
 
 use super::tokens::{Cursor, SqlToken};
-use crate::model::{StatementKind, AlteredKind, DroppedKind, IndexAction, ReindexTarget};
+use crate::model::{AlteredKind, DroppedKind, IndexAction, ReindexTarget, StatementKind};
 
 /// Builds the model of one statement. A statement that is not known to affect relations becomes [`StatementKind::Other`].
 pub fn read(sql: &str, tokens: &[SqlToken<'_>]) -> StatementKind {
     let mut cursor = Cursor::new(sql, tokens);
     let first: Vec<&str> = tokens.iter().take(3).map(|token| token.text).collect();
-    cursor.statement_kind().unwrap_or_else(|| StatementKind::Other(first.join(" ")))
+    cursor
+        .statement_kind()
+        .unwrap_or_else(|| StatementKind::Other(first.join(" ")))
 }
 
 impl Cursor<'_, '_> {
@@ -22,7 +24,11 @@ impl Cursor<'_, '_> {
             return self.drop();
         }
         if self.eat("explain") {
-            return if self.is_analyzed() { self.statement_kind() } else { None };
+            return if self.is_analyzed() {
+                self.statement_kind()
+            } else {
+                None
+            };
         }
         self.utility().or_else(|| self.query())
     }

@@ -30,7 +30,9 @@ impl<'a> SqlToken<'a> {
         let kind = match first {
             '"' => SqlTokenKind::Quoted,
             '\'' | '$' => SqlTokenKind::String,
-            'e' | 'E' | 'b' | 'B' | 'x' | 'X' | 'n' | 'N' if text[1..].starts_with('\'') => SqlTokenKind::String,
+            'e' | 'E' | 'b' | 'B' | 'x' | 'X' | 'n' | 'N' if text[1..].starts_with('\'') => {
+                SqlTokenKind::String
+            }
             'u' | 'U' if text[1..].starts_with("&'") => SqlTokenKind::String,
             'u' | 'U' if text[1..].starts_with("&\"") => SqlTokenKind::Quoted,
             c if c.is_ascii_digit() => SqlTokenKind::Number,
@@ -104,10 +106,11 @@ impl<'w, 'a> Cursor<'w, 'a> {
 
     /// Returns whether the next tokens match the space-separated sequence.
     pub fn at(&self, tokens: &str) -> bool {
-        tokens
-            .split(' ')
-            .enumerate()
-            .all(|(ahead, token)| self.tokens.get(self.at + ahead).is_some_and(|next| next.is(token)))
+        tokens.split(' ').enumerate().all(|(ahead, token)| {
+            self.tokens
+                .get(self.at + ahead)
+                .is_some_and(|next| next.is(token))
+        })
     }
 
     /// Consumes the space-separated sequence if it comes next.

@@ -1,12 +1,12 @@
 //! Decides how a statement is resumed, and whether it may wait for its locks.
 
 use super::{Class, Step};
+use crate::analysis::LockMode;
 use crate::batches;
 use crate::catalog::{Catalog, PendingNames, key_names};
 use crate::lint::AnalyzedStatement;
-use crate::model::{StatementKind, ConstraintKind, DroppedKind, Name, ReindexTarget, TableAction, quote};
+use crate::model::{ConstraintKind, DroppedKind, Name, ReindexTarget, StatementKind, TableAction, quote};
 use crate::parse::index_parts;
-use crate::analysis::LockMode;
 
 /// Describes how a rollout runs a statement.
 pub struct Classification {
@@ -208,7 +208,9 @@ fn classify_non_transactional(
                     "the statement locks and rewrites every table in turn; specify each table".to_owned(),
                 );
             }
-            [_] if *concurrently || *command == "VACUUM FULL" => Some((Class::NonTransactional, sql.to_owned())),
+            [_] if *concurrently || *command == "VACUUM FULL" => {
+                Some((Class::NonTransactional, sql.to_owned()))
+            }
             [_] => None,
             _ => {
                 return Err(

@@ -8,7 +8,7 @@ mod classify;
 mod steps;
 mod undo;
 
-pub use steps::{PlanOptions, PlanError, plan};
+pub use steps::{PlanError, PlanOptions, plan};
 
 use crate::analysis::Finding;
 

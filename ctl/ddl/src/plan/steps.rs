@@ -3,8 +3,8 @@
 use super::classify::{self, Classification};
 use super::{Class, Step, undo};
 use crate::catalog::Catalog;
-use crate::lint::{AnalyzedStatement, AnalyzedFile, Options, lint};
-use crate::model::{StatementKind, Name, Statement, TableAction};
+use crate::lint::{AnalyzedFile, AnalyzedStatement, Options, lint};
+use crate::model::{Name, Statement, StatementKind, TableAction};
 use crate::parse::script;
 
 /// Options for planning a rollout.
@@ -54,11 +54,7 @@ pub fn plan(
     {
         StepBuilder::new(file, fixed_script, options).build(&mut evolving_catalog, &mut steps, &mut errors);
     }
-    if errors.is_empty() {
-        Ok(steps)
-    } else {
-        Err(errors)
-    }
+    if errors.is_empty() { Ok(steps) } else { Err(errors) }
 }
 
 /// A script with safer forms substituted, and a mapping back to the original statements.
@@ -100,14 +96,16 @@ impl FixedScript {
     }
 
     fn position(&self, statement: &Statement) -> SourcePosition {
-        let at = self
-            .spans
-            .partition_point(|(_, end, ..)| *end <= statement.start);
+        let at = self.spans.partition_point(|(_, end, ..)| *end <= statement.start);
         let (line, replaced) = match self.spans.get(at) {
             Some((begin, _, line, replaced)) if *begin <= statement.start => (*line, *replaced),
             _ => (statement.line, false),
         };
-        SourcePosition { index: at, line, replaced }
+        SourcePosition {
+            index: at,
+            line,
+            replaced,
+        }
     }
 }
 
@@ -123,16 +121,16 @@ struct SourcePosition {
 /// original statement would have failed without changing anything.
 fn is_revertible(fix: &[String]) -> bool {
     let parts = script(&fix.join("\n")).statements;
-    let last_fallible = parts.iter().rposition(|part| match &part.act {
+    let last_fallible = parts.iter().rposition(|part| match &part.kind {
         StatementKind::AlterTable { parts, .. } => parts
             .iter()
             .any(|part| matches!(part.action, TableAction::ValidateConstraint(_))),
         StatementKind::CreateIndex { unique, .. } => *unique,
         _ => false,
     });
-    parts[..last_fallible.unwrap_or(0)]
-        .iter()
-        .all(|part| matches!(part.kind, StatementKind::CreateIndex { .. }) || undo::undo_statement(&part.kind).is_some())
+    parts[..last_fallible.unwrap_or(0)].iter().all(|part| {
+        matches!(part.kind, StatementKind::CreateIndex { .. }) || undo::undo_statement(&part.kind).is_some()
+    })
 }
 
 /// Builds the steps of one script, tracking its session state across statements.
@@ -150,7 +148,11 @@ struct StepBuilder<'a> {
 }
 
 impl<'a> StepBuilder<'a> {
-    fn new(file: &'a AnalyzedFile, fixed_script: &'a FixedScript, options: &'a PlanOptions) -> StepBuilder<'a> {
+    fn new(
+        file: &'a AnalyzedFile,
+        fixed_script: &'a FixedScript,
+        options: &'a PlanOptions,
+    ) -> StepBuilder<'a> {
         StepBuilder {
             file,
             fixed_script,
@@ -244,7 +246,9 @@ impl<'a> StepBuilder<'a> {
                 self.close_transaction(steps);
                 return Ok(());
             }
-            StatementKind::Rollback => return Err("ROLLBACK is not supported in a rollout; remove it".to_owned()),
+            StatementKind::Rollback => {
+                return Err("ROLLBACK is not supported in a rollout; remove it".to_owned());
+            }
             StatementKind::Set { name, local, .. } => {
                 self.apply_setting(&statement.sql, name, *local);
                 return Ok(());
@@ -279,7 +283,11 @@ impl<'a> StepBuilder<'a> {
         steps: &mut Vec<Step>,
     ) -> Result<(), String> {
         let statement = &analyzed.statement;
-        let Classification { class, sql, may_wait_for_locks: patient } = classify::classify(
+        let Classification {
+            class,
+            sql,
+            may_wait_for_locks: patient,
+        } = classify::classify(
             analyzed,
             catalog,
             self.open.is_some(),
@@ -308,7 +316,8 @@ impl<'a> StepBuilder<'a> {
         for (name, mode) in &verdict.locks {
             step.locks.push((name.to_string(), mode.to_string()));
         }
-        step.rewrites.extend(verdict.rewrites.iter().map(Name::display_name));
+        step.rewrites
+            .extend(verdict.rewrites.iter().map(Name::display_name));
         step.scans.extend(verdict.scans.iter().map(Name::display_name));
         if inside {
             match undo_sql {

@@ -1,6 +1,6 @@
 //! Generates the statement that reverts another, if that needs no knowledge of the previous schema.
 
-use crate::model::{StatementKind, AlteredKind, ConstraintKind, TableAction, TablePart, quote};
+use crate::model::{AlteredKind, ConstraintKind, StatementKind, TableAction, TablePart, quote};
 
 /// Returns the statement that reverts `statement_kind`, or `None` if there is none or it would be slow.
 pub fn undo_statement(statement_kind: &StatementKind) -> Option<String> {

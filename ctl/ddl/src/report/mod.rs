@@ -1,10 +1,10 @@
 //! Formats lint results as text, JSON, GitHub annotations or SARIF.
 
-use crate::lint::{AnalyzedStatement, AnalyzedFile, Remark};
-use crate::model::{StatementKind, Name};
+use crate::analysis::Severity;
+use crate::lint::{AnalyzedFile, AnalyzedStatement, Remark};
+use crate::model::{Name, StatementKind};
 use crate::rules;
 use crate::text::{NEWLINE, lines};
-use crate::analysis::Severity;
 use serde_json::{Map, Value, json};
 use std::fmt::Write;
 

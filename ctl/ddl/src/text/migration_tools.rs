@@ -106,7 +106,10 @@ pub fn detect_tool(path: &str, text: &str) -> Option<MigrationTool> {
             .iter()
             .any(|comment| markers.iter().any(|mark| comment.starts_with(mark)))
     };
-    if let Some(markers) = TOOL_MARKERS.iter().find(|markers| has_marker(markers.identifying)) {
+    if let Some(markers) = TOOL_MARKERS
+        .iter()
+        .find(|markers| has_marker(markers.identifying))
+    {
         let no_transaction = has_marker(markers.no_transaction)
             || markers.identifying == ["liquibase formatted sql"]
                 && text.to_ascii_lowercase().contains("runintransaction:false");
@@ -179,7 +182,11 @@ mod tests {
                 Some(TransactionMode::Always),
             ),
             ("a/2020-01-01-000000_x/up.sql", "", Some(TransactionMode::Always)),
-            ("a/20200101_x/migration.sql", "", Some(TransactionMode::IfMultipleStatements)),
+            (
+                "a/20200101_x/migration.sql",
+                "",
+                Some(TransactionMode::IfMultipleStatements),
+            ),
             ("a/0001_x.up.sql", "", Some(TransactionMode::IfMultipleStatements)),
             ("a/0001_x.up.sql", "-- no-transaction\n", None),
             ("a/V1_2__x.sql", "", Some(TransactionMode::UnlessAllConcurrent)),

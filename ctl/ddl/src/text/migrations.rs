@@ -275,7 +275,11 @@ mod tests {
             ("markdown.sql", "", false),
             ("003_drop_undo.log.sql", "", false),
         ] {
-            assert_eq!(is_down_migration(name, |other| other == sibling), expected, "{name}");
+            assert_eq!(
+                is_down_migration(name, |other| other == sibling),
+                expected,
+                "{name}"
+            );
         }
     }
 

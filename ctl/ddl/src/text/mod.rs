@@ -2,13 +2,13 @@
 
 mod decode;
 mod lines;
-mod migrations;
 mod migration_tools;
+mod migrations;
 mod split;
 
 pub use decode::{BYTES_MAX, Unreadable, decode};
 pub use lines::lines;
 pub(crate) use lines::{NEWLINE, line_breaks, line_ending};
-pub use migrations::{strip_down_sections, order, sqitch_order, is_down_migration};
-pub use migration_tools::{TransactionMode, MigrationTool, detect_tool};
+pub use migration_tools::{MigrationTool, TransactionMode, detect_tool};
+pub use migrations::{is_down_migration, order, sqitch_order, strip_down_sections};
 pub use split::{Comment, Segment, SegmentKind, split};

@@ -68,7 +68,7 @@ enum ExpectedFix {
     /// `--fix` replaces the statement from this version on. On older versions, the rule only suggests SQL.
     ReplacedSince(u16, &'static str),
 }
-use ExpectedFix::{Unchanged, Replaced, ReplacedSince, Suggested};
+use ExpectedFix::{Replaced, ReplacedSince, Suggested, Unchanged};
 
 /// Scripts, grouped by the expected handling of their last statement and by the minimum server version.
 const SCRIPTS: &[(ExpectedFix, u16, &[&str])] = &[
@@ -306,7 +306,11 @@ fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> Result<String, S
         ReplacedSince(_, rule) => Suggested(rule),
         other => other,
     };
-    let findings = || file.statements.iter().flat_map(|analyzed| &analyzed.verdict.findings);
+    let findings = || {
+        file.statements
+            .iter()
+            .flat_map(|analyzed| &analyzed.verdict.findings)
+    };
     match expected_fix {
         Replaced if count == 0 => Err(format!("not replaced: {:?}", findings().collect::<Vec<_>>())),
         Replaced => match apply_fixes(&text, &analyzed(&text)) {
@@ -314,7 +318,9 @@ fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> Result<String, S
             (again, _) => Err(format!("{text}\nis replaced again:\n{again}")),
         },
         Unchanged | Suggested(_) if count > 0 => Err(format!("replaced: {text}")),
-        Unchanged if !findings().any(|finding| finding.message.contains("leave the statement unchanged: ")) => {
+        Unchanged
+            if !findings().any(|finding| finding.message.contains("leave the statement unchanged: ")) =>
+        {
             Err(format!(
                 "it is not said why it stays: {:?}",
                 findings().collect::<Vec<_>>()
@@ -381,7 +387,9 @@ fn safer_sql_produces_the_same_schema() {
         let client = server.connect().await.expect("a connection");
         let mut failures = Vec::new();
         let supported = SCRIPTS.iter().filter(|(_, since, _)| *since <= server.version);
-        for (expected_fix, sql) in supported.flat_map(|(expected_fix, _, scripts)| scripts.iter().map(move |sql| (expected_fix, sql))) {
+        for (expected_fix, sql) in supported
+            .flat_map(|(expected_fix, _, scripts)| scripts.iter().map(move |sql| (expected_fix, sql)))
+        {
             let text = match safer(server.version, sql, *expected_fix) {
                 Ok(text) => text,
                 Err(why) => {
@@ -410,6 +418,11 @@ fn safer_sql_produces_the_same_schema() {
                 (_, Err(why)) => failures.push(format!("{sql}\n{text}\n  safer: {why}")),
             }
         }
-        assert!(failures.is_empty(), "on {}:\n{}", server.version, failures.join("\n\n"));
+        assert!(
+            failures.is_empty(),
+            "on {}:\n{}",
+            server.version,
+            failures.join("\n\n")
+        );
     });
 }

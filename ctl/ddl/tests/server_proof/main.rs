@@ -132,7 +132,12 @@ fn analysis_matches_server_behavior() {
             "only {proved} examples were run on {}",
             server.version
         );
-        assert!(failures.is_empty(), "on {}:\n{}", server.version, failures.join("\n"));
+        assert!(
+            failures.is_empty(),
+            "on {}:\n{}",
+            server.version,
+            failures.join("\n")
+        );
         println!("{proved} examples proved on {}", server.version);
     });
 }
@@ -173,6 +178,11 @@ fn the_safer_sql_runs() {
             }
         }
         assert!(ran > 30, "only {ran} on {}", server.version);
-        assert!(failures.is_empty(), "on {}:\n{}", server.version, failures.join("\n"));
+        assert!(
+            failures.is_empty(),
+            "on {}:\n{}",
+            server.version,
+            failures.join("\n")
+        );
     });
 }

@@ -1,7 +1,7 @@
 //! Compares how the linter and the server read the same SQL.
 
 use crate::server::rows;
-use crate::{differences, analyzed, on_each_version};
+use crate::{analyzed, differences, on_each_version};
 use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint, schema};
 use ddl::report;
 use ddl::text::split;

@@ -93,7 +93,10 @@ impl Server {
         let client = loop {
             match server.connect().await {
                 Ok(client) => break client,
-                Err(error) => assert!(started.elapsed() < STARTUP_TIMEOUT, "the server does not answer: {error}"),
+                Err(error) => assert!(
+                    started.elapsed() < STARTUP_TIMEOUT,
+                    "the server does not answer: {error}"
+                ),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };

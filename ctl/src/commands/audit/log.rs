@@ -4,7 +4,7 @@ use crate::commands::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent};
-use crate::wall_time::{parse_duration, now_ms, utc};
+use crate::wall_time::{now_ms, parse_duration, utc};
 use proto::control::{GetAuditRequest, Visit};
 use serde::Serialize;
 use std::time::Duration;

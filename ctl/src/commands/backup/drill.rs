@@ -76,7 +76,11 @@ fn print_outcome(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> 
         ("required LSN", outcome.expected_lsn.clone()),
         (
             "restored",
-            format!("{} in {}", bytes(outcome.bytes), format_duration(outcome.restore_ms)),
+            format!(
+                "{} in {}",
+                bytes(outcome.bytes),
+                format_duration(outcome.restore_ms)
+            ),
         ),
         (
             "recovered",

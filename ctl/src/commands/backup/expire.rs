@@ -6,7 +6,10 @@ use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::{now_ms, utc};
-use repository::{RetentionPeriod, ExpiryReport, KeptBackup, ExpiringItem, RetentionPolicy, KeepReason, AuxiliaryKind, RestoreWindow, expire_with_progress};
+use repository::{
+    AuxiliaryKind, ExpiringItem, ExpiryReport, KeepReason, KeptBackup, RestoreWindow, RetentionPeriod,
+    RetentionPolicy, expire_with_progress,
+};
 use serde::Serialize;
 use std::sync::Mutex;
 
@@ -150,11 +153,17 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
     }
     for expiring in &expiry.going {
         let state = match (expiring.marked_ms, expiring.finished) {
-            (None, _) if result.preview => format!("would be marked for deletion after {}", time(expiring.due_ms)),
+            (None, _) if result.preview => {
+                format!("would be marked for deletion after {}", time(expiring.due_ms))
+            }
             (None, _) => format!("now marked for deletion after {}", time(expiring.due_ms)),
             (Some(_), _) => format!("already marked for deletion after {}", time(expiring.due_ms)),
         };
-        let unfinished = if expiring.finished { "" } else { "  (never finished)" };
+        let unfinished = if expiring.finished {
+            ""
+        } else {
+            "  (never finished)"
+        };
         output::line(format!(
             "  expire  {}  {}, {state}{unfinished}",
             expiring.backup,
@@ -198,7 +207,10 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
             output::line(format!("  recovery window {when} expiration: none"))?;
         }
         for window in windows {
-            output::line(format!("  recovery window {when} expiration: {}", format_window(window)))?;
+            output::line(format!(
+                "  recovery window {when} expiration: {}",
+                format_window(window)
+            ))?;
         }
     }
     let deleted = &expiry.deleted;

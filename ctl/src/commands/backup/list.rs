@@ -5,8 +5,8 @@ use crate::output::{self, Format, bytes, text_or_dash};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::{format_duration, utc};
 use repository::{
-    BackupMetadata, WalGap, Inventory, Pin, DrillProof, Tablespace, chain, inventory_for_all, deletion_due_times, pins, drill_proofs,
-    unreliable,
+    BackupMetadata, DrillProof, Inventory, Pin, Tablespace, WalGap, chain, deletion_due_times, drill_proofs,
+    inventory_for_all, pins, unreliable,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -54,7 +54,9 @@ impl BackupAnnotations {
     async fn read(opened: &OpenedRepository) -> Result<BackupAnnotations, Failure> {
         let (repository, line) = (&opened.repository, &opened.incarnation_key);
         Ok(BackupAnnotations {
-            marked_for_deletion: deletion_due_times(repository, line).await.map_err(repository_failure)?,
+            marked_for_deletion: deletion_due_times(repository, line)
+                .await
+                .map_err(repository_failure)?,
             pins: pins(repository, line).await.map_err(repository_failure)?,
             proofs: drill_proofs(repository, line).await.map_err(repository_failure)?,
         })
@@ -94,7 +96,12 @@ impl BackupSummary<'_> {
     }
 }
 
-fn summarize<'a>(entry: &'a BackupMetadata, all: &[BackupMetadata], inventory: &Inventory, notes: &BackupAnnotations) -> BackupSummary<'a> {
+fn summarize<'a>(
+    entry: &'a BackupMetadata,
+    all: &[BackupMetadata],
+    inventory: &Inventory,
+    notes: &BackupAnnotations,
+) -> BackupSummary<'a> {
     let missing_wal = entry.missing_wal(inventory);
     BackupSummary {
         id: &entry.id,

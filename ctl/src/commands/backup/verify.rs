@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::now_ms;
-use repository::{Repository, Sample, VerifyReport, DefectKind, encrypt_in_place, repair, verify};
+use repository::{DefectKind, Repository, Sample, VerifyReport, encrypt_in_place, repair, verify};
 use serde::Serialize;
 
 const DAY_MS: i64 = 86_400_000;
@@ -44,7 +44,10 @@ fn percent(text: &str) -> Result<f64, String> {
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let round = u64::try_from(now_ms() / DAY_MS).unwrap_or(0);
-    let share = args.share.map(|part| Sample { fraction: part, round });
+    let share = args.share.map(|part| Sample {
+        fraction: part,
+        round,
+    });
     let opened = match args.repair {
         true => args.which.open_each_to_change().await?,
         false => args.which.open_each().await?,
@@ -55,14 +58,25 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         let name = &one.config.name;
         let mut meter = Meter::new(name);
         let progress = |read, all| meter.update(format!("{} of {}", bytes(read), bytes(all)));
-        let mut verified = verify(&one.repository, &one.incarnation_key, share, args.id.as_deref(), progress)
-            .await
-            .map_err(repository_failure)?;
+        let mut verified = verify(
+            &one.repository,
+            &one.incarnation_key,
+            share,
+            args.id.as_deref(),
+            progress,
+        )
+        .await
+        .map_err(repository_failure)?;
         drop(meter);
         if args.repair {
-            repair(&one.repository, &one.incarnation_key, &sources, &mut verified.findings)
-                .await
-                .map_err(repository_failure)?;
+            repair(
+                &one.repository,
+                &one.incarnation_key,
+                &sources,
+                &mut verified.findings,
+            )
+            .await
+            .map_err(repository_failure)?;
             encrypt_in_place(&one.repository, &one.incarnation_key, &mut verified.findings)
                 .await
                 .map_err(repository_failure)?;

@@ -35,7 +35,9 @@ pub async fn history(ctx: &CommandContext) -> Result<(), Failure> {
     }
     let empty = SettingsMap::new();
     let rows = settings_history.versions.iter().enumerate().map(|(at, version)| {
-        let before = at.checked_sub(1).map(|at| &settings_history.versions[at].settings);
+        let before = at
+            .checked_sub(1)
+            .map(|at| &settings_history.versions[at].settings);
         let changes = match before {
             Some(before) => SettingChange::between(before, &version.settings),
             // The oldest retained version has no predecessor to compare with.
@@ -56,7 +58,10 @@ pub async fn history(ctx: &CommandContext) -> Result<(), Failure> {
 /// newest.
 pub async fn diff(ctx: &CommandContext, from: Option<u64>, to: Option<u64>) -> Result<(), Failure> {
     let settings_history = fetch_history(ctx).await?;
-    let newest = settings_history.versions.last().map_or(0, |version| version.version);
+    let newest = settings_history
+        .versions
+        .last()
+        .map_or(0, |version| version.version);
     let before_newest = settings_history.versions.iter().rev().nth(1);
     let from = from
         .or(before_newest.map(|version| version.version))

@@ -21,7 +21,9 @@ pub async fn call_rollout<T>(
     intent: Intent,
     rpc: impl AsyncFn(Client) -> Result<Response<T>, tonic::Status>,
 ) -> Result<T, Failure> {
-    let on_channel = async |channel: Channel| rpc(Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)).await;
+    let on_channel = async |channel: Channel| {
+        rpc(Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)).await
+    };
     session.call_with_channel(intent, on_channel).await
 }
 

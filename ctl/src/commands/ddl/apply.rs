@@ -138,7 +138,13 @@ fn confirmation_prompt(steps: &[Step], database: &str) -> String {
         count => format!("these {count} steps"),
     };
     let dangers: Vec<String> = planning::dangers(steps)
-        .map(|(number, finding)| format!("step {number}, {}: {}", finding.rule, escape_control(&finding.message)))
+        .map(|(number, finding)| {
+            format!(
+                "step {number}, {}: {}",
+                finding.rule,
+                escape_control(&finding.message)
+            )
+        })
         .collect();
     if dangers.is_empty() {
         return format!("Run {count} in database \"{database}\"?");

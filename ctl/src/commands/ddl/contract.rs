@@ -50,8 +50,14 @@ pub struct Args {
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let session = versions::primary(&agents::session_without_timeout(globals)?).await?;
     let (_, all_versions) = versions::fetch_versions(&session, &args.database, &[]).await?;
-    let Some(version) = all_versions.iter().find(|version| version.version == args.version) else {
-        let names: Vec<&str> = all_versions.iter().map(|version| version.version.as_str()).collect();
+    let Some(version) = all_versions
+        .iter()
+        .find(|version| version.version == args.version)
+    else {
+        let names: Vec<&str> = all_versions
+            .iter()
+            .map(|version| version.version.as_str())
+            .collect();
         return Err(Failure::usage(if names.is_empty() {
             format!(
                 "database \"{}\" has no schema versions; see `pgctl ddl expand`",

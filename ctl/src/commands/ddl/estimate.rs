@@ -38,7 +38,12 @@ pub struct StepEstimate {
 
 /// Estimates the cost of one step, using the trace if there is one.
 pub fn estimate_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepEstimate {
-    let size = |name: &str| schema.tables.iter().find(|table| table.table == display_name(name));
+    let size = |name: &str| {
+        schema
+            .tables
+            .iter()
+            .find(|table| table.table == display_name(name))
+    };
     let sum = |names: &[String], field: fn(&TableFacts) -> u64| {
         names.iter().filter_map(|name| size(name)).map(field).sum::<u64>()
     };

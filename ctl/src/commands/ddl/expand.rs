@@ -89,7 +89,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         null_becomes_default: args.null_becomes_default,
     };
     let ValidatedExpansion { expansion, notes } =
-        expand::validate_change(&args.version, &change, &facts, &all_versions, overrides).map_err(report_errors)?;
+        expand::validate_change(&args.version, &change, &facts, &all_versions, overrides)
+            .map_err(report_errors)?;
     let steps = expand::steps(&expansion)
         .map_err(|error| Failure::local(format!("could not serialize the schema version: {error}")))?;
     if args.plan {

@@ -4,7 +4,7 @@
 use crate::failure::Failure;
 use crate::output::escape_control;
 use ddl::lint::SKIPPED_DOWN_MIGRATION;
-use ddl::text::{strip_down_sections, lines, order, sqitch_order, is_down_migration};
+use ddl::text::{is_down_migration, lines, order, sqitch_order, strip_down_sections};
 use std::collections::{BTreeSet, HashMap};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,10 @@ pub struct CollectedFiles {
 /// with the up migrations.
 pub fn read(paths: &[PathBuf]) -> CollectedFiles {
     let mut found = CollectedFiles::default();
-    let is_down: Vec<bool> = paths.iter().map(|path| !path.is_dir() && is_down_path(path)).collect();
+    let is_down: Vec<bool> = paths
+        .iter()
+        .map(|path| !path.is_dir() && is_down_path(path))
+        .collect();
     let only_down = is_down.iter().all(|is_down| *is_down);
     for (path, is_down) in paths.iter().zip(is_down) {
         if is_down && !only_down {

@@ -5,10 +5,10 @@ use super::planning::with_stack;
 use crate::failure::Failure;
 use crate::output::{self, escape_control};
 use clap::ValueEnum;
+use ddl::analysis::Severity;
 use ddl::catalog::Catalog;
 use ddl::lint::{AnalyzedFile, Options};
 use ddl::report;
-use ddl::analysis::Severity;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -155,7 +155,13 @@ fn count_deployed(since: &str, texts: &[(String, String)]) -> Result<usize, Fail
         before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
     };
     // With Diesel and Prisma, the directory carries the migration's name.
-    let named = |path: &str| matches_since(path) || Path::new(path).parent().and_then(Path::to_str).is_some_and(matches_since);
+    let named = |path: &str| {
+        matches_since(path)
+            || Path::new(path)
+                .parent()
+                .and_then(Path::to_str)
+                .is_some_and(matches_since)
+    };
     texts.iter().position(|(path, _)| named(path)).ok_or_else(|| {
         Failure::usage(format!(
             "--since {since}: no input file has this name; specify one of the files being checked"

@@ -3,9 +3,9 @@
 mod agents;
 mod apply;
 mod contract;
+mod estimate;
 mod expand;
 mod files;
-mod estimate;
 mod janitor;
 mod lint;
 mod plan;

@@ -6,9 +6,9 @@ use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::escape_control;
 use crate::session::Intent;
+use ddl::analysis::{Finding, Severity};
 use ddl::lint::Options;
 use ddl::plan::{Class, PlanOptions, Step};
-use ddl::analysis::{Finding, Severity};
 use proto::rollout as wire;
 use proto::rollout::{SchemaReply, SchemaRequest};
 use std::path::PathBuf;
@@ -75,10 +75,7 @@ pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<PlannedRollout
                 escape_control(&error.reason)
             );
         }
-        Failure::usage(format!(
-            "{} statements cannot be part of a rollout",
-            errors.len()
-        ))
+        Failure::usage(format!("{} statements cannot be part of a rollout", errors.len()))
     })?;
     if steps.is_empty() {
         return Err(Failure::usage("the scripts contain no statements"));

@@ -176,7 +176,11 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
             (number + 1).to_string(),
             step.state.clone(),
             step.class.clone(),
-            if done { format_duration(step.took_ms) } else { "-".to_owned() },
+            if done {
+                format_duration(step.took_ms)
+            } else {
+                "-".to_owned()
+            },
             if_done(u64::from(step.tries), "tries"),
             if_done(step.stall_ms, "ms"),
             if step.rows > 0 {

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn only_missing_certificates_are_appended() {
-        let [old, new, other] = ["AAAA", "BBBB", "CCCC"].map(|body| format!("{PEM_BEGIN}\n{body}\n{PEM_END}\n"));
+        let [old, new, other] =
+            ["AAAA", "BBBB", "CCCC"].map(|body| format!("{PEM_BEGIN}\n{body}\n{PEM_END}\n"));
         let both = format!("{new}{old}");
         assert_eq!(addition("", &both), both);
         assert_eq!(addition(&format!("# comment\n{other}{old}"), &both), new);

@@ -1,7 +1,8 @@
 //! Formats connection strings for drivers that do not use libpq.
 
 use super::{
-    CONNECT_TIMEOUT, Role, DsnOptions, absolute, target_session_attrs, escaped, escaped_host, tls_uri_options, uri, uri_with,
+    CONNECT_TIMEOUT, DsnOptions, Role, absolute, escaped, escaped_host, target_session_attrs,
+    tls_uri_options, uri, uri_with,
 };
 use clap::ValueEnum;
 
@@ -98,7 +99,10 @@ fn dotnet(hosts: &[(String, String)], args: &DsnOptions) -> String {
     words.extend(args.user.clone().map(|name| ("Username", name)));
     // Npgsql rejects this option with a single host. Without it, "read-only" would connect to the primary.
     if hosts.len() > 1 || args.role == Role::ReadOnly {
-        words.push(("Target Session Attributes", target_session_attrs(args.role).to_owned()));
+        words.push((
+            "Target Session Attributes",
+            target_session_attrs(args.role).to_owned(),
+        ));
     }
     if args.role == Role::Balanced {
         words.push(("Load Balance Hosts", "true".to_owned()));

@@ -8,7 +8,9 @@ use repository::{Dump, DumpFormat, dumps};
 
 pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(), Failure> {
     let opened = repository_args.open().await?;
-    let found = dumps(&opened.repository, &opened.incarnation_key).await.map_err(repository_failure)?;
+    let found = dumps(&opened.repository, &opened.incarnation_key)
+        .await
+        .map_err(repository_failure)?;
     if format == Format::Json {
         return output::json(&found);
     }

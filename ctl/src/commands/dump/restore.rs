@@ -6,7 +6,7 @@ use crate::output::{self, Format};
 use crate::repositories::{RepositoryArgs, repository_failure};
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, Toc};
 use clap::ArgGroup;
-use repository::{Dump, DumpFormat, Repository, dumps, read_dump, extract_directory_dump};
+use repository::{Dump, DumpFormat, Repository, dumps, extract_directory_dump, read_dump};
 use serde::Serialize;
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
@@ -63,7 +63,9 @@ struct Restored<'a> {
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let opened = args.which.open().await?;
-    let found = dumps(&opened.repository, &opened.incarnation_key).await.map_err(repository_failure)?;
+    let found = dumps(&opened.repository, &opened.incarnation_key)
+        .await
+        .map_err(repository_failure)?;
     let dump = found.into_iter().find(|dump| dump.id == args.id).ok_or_else(|| {
         Failure::refused(
             "no-such-dump",
@@ -91,7 +93,9 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             write(&opened.repository, &dump, file).await?;
             report_written(format, &dump, file)
         }
-        (None, Some(dbname)) if !dump.database.is_empty() && (args.jobs > 1 || is_directory_format || is_partial) => {
+        (None, Some(dbname))
+            if !dump.database.is_empty() && (args.jobs > 1 || is_directory_format || is_partial) =>
+        {
             let report = load_unpacked(format, &opened.repository, &dump, dbname, args).await?;
             report_loaded(format, &dump, report)
         }
@@ -194,7 +198,9 @@ async fn load_unpacked(
     let work = WorkDir::create_in(&args.work_dir, &dump.id)?;
     let mut source = work.0.clone();
     if dump.format == DumpFormat::Directory {
-        extract_directory_dump(repository, dump, &source).await.map_err(repository_failure)?;
+        extract_directory_dump(repository, dump, &source)
+            .await
+            .map_err(repository_failure)?;
     } else {
         source.push("dump");
         write(repository, dump, &source).await?;
@@ -298,7 +304,11 @@ fn pg_restore(dbname: &str, args: &Args) -> Command {
     command
 }
 
-fn check_exit_status(command: &Command, dump: &Dump, exit_status: std::io::Result<ExitStatus>) -> Result<(), Failure> {
+fn check_exit_status(
+    command: &Command,
+    dump: &Dump,
+    exit_status: std::io::Result<ExitStatus>,
+) -> Result<(), Failure> {
     let program = command.get_program().to_string_lossy();
     match exit_status {
         Ok(status) if status.success() => Ok(()),

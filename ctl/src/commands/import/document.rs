@@ -180,7 +180,9 @@ pub(super) fn list_remaining(document: &Value, path: &str, found: &mut Vec<Strin
     });
     // Report a table as a whole, unless one of its entries has a more specific reason.
     let child_prefix = format!("{path}.");
-    let has_specific_reason = REASONS.iter().any(|(prefix, _)| prefix.starts_with(&child_prefix));
+    let has_specific_reason = REASONS
+        .iter()
+        .any(|(prefix, _)| prefix.starts_with(&child_prefix));
     match (document, reason) {
         (Value::Null, _) => {}
         (Value::Object(table), _) if table.is_empty() => {}

@@ -132,7 +132,8 @@ fn node(file: &Path, mut document: Value, earlier: &[Node], imported: &mut Impor
     let mut hosts = addresses.map(|address| split_address(&address).0.to_owned());
     let host = hosts
         .find(|host| !["", "*", "0.0.0.0", "::", "[::]"].contains(&host.as_str()) && !host.contains(','));
-    let host = host.ok_or_else(|| format!("key \"postgresql.connect_address\" is missing in \"{file_name}\""))?;
+    let host =
+        host.ok_or_else(|| format!("key \"postgresql.connect_address\" is missing in \"{file_name}\""))?;
     let directory = std::path::absolute(file).map_err(|error| format!("{file_name}: {error}"))?;
     Ok(Node {
         index_on_host: earlier.iter().filter(|other| other.host == host).count(),
@@ -193,9 +194,12 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
         .files
         .extend(script.map(|text| ("settings.sh".to_owned(), text)));
     let mut rest = Vec::new();
-    nodes.iter().for_each(|node| list_remaining(&node.document, "", &mut rest));
+    nodes
+        .iter()
+        .for_each(|node| list_remaining(&node.document, "", &mut rest));
     list_remaining(&json!({ "bootstrap": { "dcs": settings } }), "", &mut rest);
-    rest.into_iter().for_each(|message| imported.add_not_imported(message));
+    rest.into_iter()
+        .for_each(|message| imported.add_not_imported(message));
     imported.left_out.extend(match nodes.len() {
         1 => Some(
             "other members: one file yields a one-node cluster, and the agent refuses to start one from a standby; \
@@ -563,7 +567,10 @@ watchdog: {mode: automatic, device: /dev/watchdog1}
     fn lists_skipped_settings_with_reasons_and_no_secrets() {
         let not_imported = imported().left_out;
         for message in ["etcd3: ", "bootstrap.dcs.ttl: ", "two nodes have no majority"] {
-            assert!(not_imported.iter().any(|line| line.starts_with(message)), "{message}: {not_imported:?}");
+            assert!(
+                not_imported.iter().any(|line| line.starts_with(message)),
+                "{message}: {not_imported:?}"
+            );
         }
         assert!(!format!("{not_imported:?}").contains("hunter2"));
     }

@@ -31,7 +31,11 @@ pub(super) fn progress(progress: &Progress) -> String {
     let mut text = amount(progress.done);
     text.extend(progress.total.map(|total| format!(" of {}", amount(total))));
     text.extend(progress.per_second.map(|rate| format!(", {}/s", amount(rate))));
-    text.extend(progress.time_left_ms.map(|left| format!(", {} left", format_duration(left))));
+    text.extend(
+        progress
+            .time_left_ms
+            .map(|left| format!(", {} left", format_duration(left))),
+    );
     text
 }
 

@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::ownership::LocalCluster;
 use crate::repositories::{RepositoryArgs, repository_failure};
-use repository::{RepositoryConfig, adopt, reinitialize, inspect};
+use repository::{RepositoryConfig, adopt, inspect, reinitialize};
 use serde::Serialize;
 use std::collections::BTreeSet;
 

@@ -64,7 +64,9 @@ fn print(inspected: &RepositoryInspection) -> Result<(), Failure> {
             } else {
                 ""
             };
-            output::line(format!("    {count} data keys encrypted with key {key_id}{key_note}"))?;
+            output::line(format!(
+                "    {count} data keys encrypted with key {key_id}{key_note}"
+            ))?;
         }
     }
     for path in &survey.temporary {

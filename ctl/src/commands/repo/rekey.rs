@@ -4,7 +4,9 @@ use crate::failure::Failure;
 use crate::output::{self, Format, Meter};
 use crate::ownership::LocalCluster;
 use crate::repositories::{RepositoryArgs, repository_failure};
-use repository::{IncarnationKey, Rekeyed, Repository, RepositoryConfig, Secret, predecessors, rekey, rekey_only};
+use repository::{
+    IncarnationKey, Rekeyed, Repository, RepositoryConfig, Secret, predecessors, rekey, rekey_only,
+};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +18,11 @@ struct RekeyResult {
     rekeyed: Rekeyed,
 }
 
-pub async fn run(format: Format, repository_args: &RepositoryArgs, old_key_file: &Path) -> Result<(), Failure> {
+pub async fn run(
+    format: Format,
+    repository_args: &RepositoryArgs,
+    old_key_file: &Path,
+) -> Result<(), Failure> {
     let key_path = old_key_file.display();
     let text = limits::read_to_string(old_key_file)
         .map_err(|error| Failure::usage(format!("could not read key file \"{key_path}\": {error}")))?;
@@ -91,7 +97,11 @@ async fn select(
         }
         selected.insert(line.clone());
         if repository_args.incarnation.is_none() {
-            selected.extend(predecessors(&repository, line).await.map_err(repository_failure)?);
+            selected.extend(
+                predecessors(&repository, line)
+                    .await
+                    .map_err(repository_failure)?,
+            );
         }
     }
     if selected.is_empty() && !all.is_empty() {

@@ -16,9 +16,16 @@ struct TakeOverResult {
     taken: bool,
 }
 
-pub async fn run(format: Format, repository_args: &RepositoryArgs, by: &str, yes: bool) -> Result<(), Failure> {
+pub async fn run(
+    format: Format,
+    repository_args: &RepositoryArgs,
+    by: &str,
+    yes: bool,
+) -> Result<(), Failure> {
     let opened = repository_args.open().await?;
-    let last = owner(&opened.repository, &opened.incarnation_key).await.map_err(repository_failure)?;
+    let last = owner(&opened.repository, &opened.incarnation_key)
+        .await
+        .map_err(repository_failure)?;
     let from = last.map(|(_, owner)| owner.cluster_id).unwrap_or_default();
     if from != by {
         let question = format!(
@@ -43,7 +50,10 @@ pub async fn run(format: Format, repository_args: &RepositoryArgs, by: &str, yes
     };
     match format {
         Format::Json => output::json(&result),
-        Format::Table if taken => output::line(format!("cluster {by} now owns archive {}", opened.incarnation_key)),
+        Format::Table if taken => output::line(format!(
+            "cluster {by} now owns archive {}",
+            opened.incarnation_key
+        )),
         Format::Table => output::line("the cluster already owns the archive: nothing to do"),
     }
 }

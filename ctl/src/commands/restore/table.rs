@@ -305,7 +305,11 @@ fn load(temp_server: &TempServer, mut dump: Command, target: &str, args: &Args) 
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
     let mut load = pg_tools::command(&temp_server.program("pg_restore"));
     load.args(["--exit-on-error", "--single-transaction", "--no-password"]);
-    load.envs(temp_server.postgres.default_role(&temp_server.program("psql"), target));
+    load.envs(
+        temp_server
+            .postgres
+            .default_role(&temp_server.program("psql"), target),
+    );
     if args.clean {
         load.args(["--clean", "--if-exists"]);
     }

@@ -3,7 +3,10 @@
 use super::{Args, PreparedPlan};
 use crate::failure::Failure;
 use crate::output::bytes;
-use repository::{RestoreEstimate, TablespaceMapping, RestorePlan, TablespaceRemap, FileSystemSpace, check_places, required_space};
+use repository::{
+    FileSystemSpace, RestoreEstimate, RestorePlan, TablespaceMapping, TablespaceRemap, check_places,
+    required_space,
+};
 use serde::Serialize;
 use std::path::Path;
 
@@ -51,7 +54,12 @@ pub(super) fn map_under(dir: &Path, planned: &PreparedPlan) -> Result<Vec<Tables
 }
 
 /// Checks before anything is written that the target locations are usable and that each file system has enough space.
-pub(super) fn check(args: &Args, into: &Path, planned: &PreparedPlan, places: &[TablespaceMapping]) -> Result<(), Failure> {
+pub(super) fn check(
+    args: &Args,
+    into: &Path,
+    planned: &PreparedPlan,
+    places: &[TablespaceMapping],
+) -> Result<(), Failure> {
     if super::is_over_existing(args, into) {
         reject_foreign(args, into, places)?;
         // The existing files count as free space. The restore itself checks the tablespace locations.
@@ -99,8 +107,14 @@ fn reject_foreign(args: &Args, into: &Path, mappings: &[TablespaceMapping]) -> R
         || ["pgctl.conf", "postgresql.auto.conf"]
             .into_iter()
             .any(has_setting);
-    let is_mapped = |mapping: &TablespaceMapping| args.tablespace_map.iter().any(|remap| remap.target() == mapping.to);
-    let is_used = |mapping: &TablespaceMapping| std::fs::read_dir(&mapping.to).is_ok_and(|mut files| files.next().is_some());
+    let is_mapped = |mapping: &TablespaceMapping| {
+        args.tablespace_map
+            .iter()
+            .any(|remap| remap.target() == mapping.to)
+    };
+    let is_used = |mapping: &TablespaceMapping| {
+        std::fs::read_dir(&mapping.to).is_ok_and(|mut files| files.next().is_some())
+    };
     match mappings
         .iter()
         .find(|mapping| !is_original && !is_mapped(mapping) && is_used(mapping))
@@ -119,7 +133,11 @@ fn reject_foreign(args: &Args, into: &Path, mappings: &[TablespaceMapping]) -> R
 }
 
 /// Returns the required and free space on each file system, or nothing if there is no destination.
-pub(super) fn disk_space(into: Option<&Path>, planned: &PreparedPlan, mappings: &[TablespaceMapping]) -> Result<Vec<FileSystemSpace>, Failure> {
+pub(super) fn disk_space(
+    into: Option<&Path>,
+    planned: &PreparedPlan,
+    mappings: &[TablespaceMapping],
+) -> Result<Vec<FileSystemSpace>, Failure> {
     let Some(into) = into else {
         return Ok(Vec::new());
     };

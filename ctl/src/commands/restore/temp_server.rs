@@ -148,8 +148,8 @@ impl TempServer {
                 "the restored server exited ({status}):\n{log_excerpt}"
             )));
         }
-        let target = pg_client::Target::socket(&self.dir, PORT, self.postgres.superuser())
-            .with("dbname", "postgres");
+        let target =
+            pg_client::Target::socket(&self.dir, PORT, self.postgres.superuser()).with("dbname", "postgres");
         let Ok(mut connection) = target.connect().await else {
             return Ok(false);
         };

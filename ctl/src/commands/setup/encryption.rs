@@ -3,7 +3,7 @@
 use super::{machine, setup_error};
 use crate::failure::Failure;
 use crate::output::escape_control;
-use repository::{Error, KeyProblem, IncarnationKey, Repository, RepositoryConfig, Secret};
+use repository::{Error, IncarnationKey, KeyProblem, Repository, RepositoryConfig, Secret};
 use std::path::{Path, PathBuf};
 
 pub(super) const OPTION: &str = "--repository-key-file";
@@ -84,7 +84,10 @@ mod tests {
             async |config: &RepositoryConfig| check(std::slice::from_ref(config), &line).await.is_ok();
         assert!(accepts(&keyless).await);
         let repository = Repository::open_to_write(&current, None).await.expect("opens");
-        repository.with_wal_data_key(&line).await.expect("records the key");
+        repository
+            .with_wal_data_key(&line)
+            .await
+            .expect("records the key");
         assert!(accepts(&current).await && !accepts(&keyless).await && !accepts(&wrong).await);
     }
 }

@@ -1,6 +1,6 @@
 //! Detects this machine's name, address, PostgreSQL binaries and existing data.
 
-use super::{NodeOptions, setup_error, service};
+use super::{NodeOptions, service, setup_error};
 use crate::failure::Failure;
 use crate::pg_tools::major_version;
 use agent_core::pg::SUPPORTED_VERSIONS;

@@ -1,6 +1,6 @@
 //! Builds and writes `node.toml`.
 
-use super::{NodeOptions, encryption, machine, private_file, setup_error, service};
+use super::{NodeOptions, encryption, machine, private_file, service, setup_error};
 use crate::failure::Failure;
 use crate::local_node::{self, text};
 use crate::pg_tools::PostgresSection;
@@ -248,7 +248,10 @@ impl NodeFile {
                 service::check_archive_command()?;
                 let mut entry = repository(location.trim_end_matches('/'))?;
                 if let Some(path) = &options.repository_key_file {
-                    entry.insert("key_file".to_owned(), path_string(&encryption::key_file(path)?).into());
+                    entry.insert(
+                        "key_file".to_owned(),
+                        path_string(&encryption::key_file(path)?).into(),
+                    );
                 }
                 let repositories = vec![entry];
                 table.extend(toml! { archive = { repositories = repositories } });
@@ -380,7 +383,8 @@ impl NodeFile {
     }
 
     pub(super) fn check_belongs_to(&self, cluster: &Cluster) -> Result<(), Failure> {
-        let (name, peer, configured_cluster) = (self.name()?, self.peer()?, self.required("cluster", "name")?);
+        let (name, peer, configured_cluster) =
+            (self.name()?, self.peer()?, self.required("cluster", "name")?);
         let is_listed = cluster.members.iter().any(|member| member.name == name);
         let is_first_node = self
             .table
@@ -390,7 +394,8 @@ impl NodeFile {
         let has_state =
             std::fs::read_dir(self.required("node", "state_dir")?).is_ok_and(|mut it| it.next().is_some());
         if configured_cluster != cluster.name || (is_first_node && has_state && !is_listed) {
-            let message = format!("this node is already set up for another cluster, named \"{configured_cluster}\"");
+            let message =
+                format!("this node is already set up for another cluster, named \"{configured_cluster}\"");
             return Err(setup_error(
                 message,
                 "Stop its agent, and move node.toml and its directories away.",

@@ -43,7 +43,11 @@ pub(super) fn count_blocking_checks(reply: &PlanReply) -> usize {
         .count()
 }
 
-pub(super) fn print_cutover_result(format: Format, state: &UpgradeState, message: &str) -> Result<(), Failure> {
+pub(super) fn print_cutover_result(
+    format: Format,
+    state: &UpgradeState,
+    message: &str,
+) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(state);
     }
@@ -66,7 +70,8 @@ pub(super) fn print_finished(state: &UpgradeState) -> Result<(), Failure> {
     }
     output::line(format!(
         "upgrade finished. To replace the old agents with the new ones on port {}, run this on one node at a time:\n  cp {} /etc/pgctl/node.toml && systemctl restart pgctl-agent",
-        state.agents
+        state
+            .agents
             .first()
             .and_then(|agent| agent.rsplit(':').next())
             .unwrap_or("?"),

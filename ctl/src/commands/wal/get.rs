@@ -30,8 +30,12 @@ pub async fn run(
             plan_file.display()
         ))
     })?;
-    let plan: RecoveryPlan = serde_json::from_slice(&text)
-        .map_err(|error| stop(format!("invalid restore plan \"{}\": {error}", plan_file.display())))?;
+    let plan: RecoveryPlan = serde_json::from_slice(&text).map_err(|error| {
+        stop(format!(
+            "invalid restore plan \"{}\": {error}",
+            plan_file.display()
+        ))
+    })?;
     let data = plan_file.parent().unwrap_or(Path::new("."));
     if let WalName::Segment(segment) = name {
         if is_background {
@@ -53,7 +57,10 @@ pub async fn run(
             Err(FetchError::Permanent(error)) => return Err(stop(error)),
             Err(FetchError::Transient(error)) if begun.elapsed() >= RETRY_TIMEOUT => return Err(stop(error)),
             Err(FetchError::Transient(error)) => {
-                eprintln!("pgctl: {error}; retrying in {}", agent_core::units::HumanDuration(pause))
+                eprintln!(
+                    "pgctl: {error}; retrying in {}",
+                    agent_core::units::HumanDuration(pause)
+                )
             }
         }
         tokio::time::sleep(pause).await;
@@ -80,7 +87,8 @@ async fn fetch(
         let repository = Repository::open(&config).await?;
         let fetched = plan.fetch(&repository, name).await?;
         if let (WalName::Segment(segment), Some(fetched)) = (name, &fetched) {
-            plan.validate_segment(&repository, segment, &fetched.content, data).await?;
+            plan.validate_segment(&repository, segment, &fetched.content, data)
+                .await?;
         }
         Ok(fetched)
     };

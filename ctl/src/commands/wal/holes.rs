@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
 use crate::repositories::{RepositoryArgs, repository_failure};
 use crate::wall_time::utc;
-use repository::{BackupMetadata, WalGap, Inventory, inventory};
+use repository::{BackupMetadata, Inventory, WalGap, inventory};
 use serde::Serialize;
 
 #[derive(Serialize)]

@@ -50,7 +50,12 @@ impl CredentialRegistry {
 }
 
 impl ClusterState {
-    pub(super) fn change_credential(&mut self, name: &str, change: &CredentialChange, at: WallTime) -> Outcome {
+    pub(super) fn change_credential(
+        &mut self,
+        name: &str,
+        change: &CredentialChange,
+        at: WallTime,
+    ) -> Outcome {
         match change {
             CredentialChange::Granted { role, until } => {
                 let granted = IssuedCredential {
@@ -87,7 +92,11 @@ impl ClusterState {
             }
         }
         while self.accesses.granted.len() > MAX_CREDENTIALS {
-            let earliest = self.accesses.granted.iter().min_by_key(|(_, credential)| credential.until);
+            let earliest = self
+                .accesses
+                .granted
+                .iter()
+                .min_by_key(|(_, credential)| credential.until);
             let Some(earliest) = earliest.map(|(name, _)| name.clone()) else {
                 break;
             };

@@ -3,8 +3,8 @@
 use super::id_allocation::next_node_id;
 use super::state::{MAX_HISTORY, MAX_REQUESTS};
 use super::{
-    AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, StandbyClusterState, MemberKind, Pause, Promotion,
-    Settings, SitePhase, SwitchoverOutcome, SwitchoverPhase, promotion_gate,
+    AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, MemberKind, Pause, Promotion, Settings,
+    SitePhase, StandbyClusterState, SwitchoverOutcome, SwitchoverPhase, promotion_gate,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::reason::Reason;
@@ -21,9 +21,13 @@ pub enum Applied {
     /// The state already had the requested value.
     Unchanged,
     /// The ID assigned to a new member.
-    Member { node: NodeId },
+    Member {
+        node: NodeId,
+    },
     /// A new epoch was granted.
-    Epoch { epoch: Epoch },
+    Epoch {
+        epoch: Epoch,
+    },
 }
 
 /// The reason why a command was rejected. The state is unchanged.

@@ -108,7 +108,7 @@ pub fn failover_risk(
 
 #[cfg(test)]
 mod tests {
-    use super::super::switchover_target::{choose_target, check_switchover_target};
+    use super::super::switchover_target::{check_switchover_target, choose_target};
     use super::*;
     use crate::cluster::{Member, MemberKind, SyncRule};
     use crate::ids::Epoch;
@@ -272,8 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn most_advanced_target_with_covered_quorum_is_safe()
-     {
+    fn most_advanced_target_with_covered_quorum_is_safe() {
         let reports = Reports(vec![
             (60, N1, primary(at(3, 0x5000))),
             (1, N2, standby(at(3, 0x4000))),
@@ -282,7 +281,10 @@ mod tests {
         let state = state(1, &[N2, N3]);
         assert!(reports.risk(&state, N3).acknowledged_is_safe);
         assert_eq!(reports.risk(&state, N3).loss_window, Some(Duration::ZERO));
-        assert!(!reports.risk(&state, N2).acknowledged_is_safe, "n3 is ahead of it");
+        assert!(
+            !reports.risk(&state, N2).acknowledged_is_safe,
+            "n3 is ahead of it"
+        );
     }
 
     #[test]
@@ -306,7 +308,10 @@ mod tests {
     fn unknown_loss_is_not_reported_as_zero() {
         let reports = Reports(vec![(1, N2, Server::Down)]);
         let risk = reports.risk(&state(1, &[N2, N3]), N2);
-        assert_eq!((risk.bytes, risk.loss_window, risk.target_ready), (None, None, false));
+        assert_eq!(
+            (risk.bytes, risk.loss_window, risk.target_ready),
+            (None, None, false)
+        );
         assert!(!risk.acknowledged_is_safe);
     }
 
@@ -359,8 +364,13 @@ mod tests {
             (vec![(1, N2, disconnected)], N2, "target-does-not-stream"),
         ] {
             let reports = Reports(reports);
-            let fit = check_switchover_target(&state(1, &[N2]), &reports.view(), |node| reports.age(node), target)
-                .map(|_| ());
+            let fit = check_switchover_target(
+                &state(1, &[N2]),
+                &reports.view(),
+                |node| reports.age(node),
+                target,
+            )
+            .map(|_| ());
             assert_eq!(fit.map_err(|rejection| rejection.id), Err(id));
         }
     }

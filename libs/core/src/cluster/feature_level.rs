@@ -1,7 +1,9 @@
 //! Compatibility between agent versions: the feature level, and grants that carry the result of their promotion gate.
 
 use super::apply::{Outcome, conflict};
-use super::{AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureCommand, Rejected, promotion_gate};
+use super::{
+    AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureCommand, Rejected, promotion_gate,
+};
 use crate::pg::TimelineId;
 use crate::reason::Reason;
 use crate::time::WallTime;

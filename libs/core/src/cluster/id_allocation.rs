@@ -59,14 +59,18 @@ impl ClusterState {
             .map(|position| position.timeline)
             .chain(used)
             .fold(self.timeline, TimelineId::max);
-        highest.0.checked_add(self.timeline_step()).map(TimelineId).ok_or_else(|| {
-            conflict(
-                "timelines-used-up",
-                format!(
-                    "a node reports timeline {highest}, and no higher timeline ID is available; move \
+        highest
+            .0
+            .checked_add(self.timeline_step())
+            .map(TimelineId)
+            .ok_or_else(|| {
+                conflict(
+                    "timelines-used-up",
+                    format!(
+                        "a node reports timeline {highest}, and no higher timeline ID is available; move \
                      its data directory away to reinitialize it"
-                ),
-            )
-        })
+                    ),
+                )
+            })
     }
 }

@@ -87,9 +87,9 @@ impl ClusterState {
     fn discarded_commits_returned(&self, grant: &EpochRecord) -> bool {
         let later = self.history.iter().filter(|record| record.epoch > grant.epoch);
         grant.may_have_lost_bytes.is_some()
-            && later
-                .filter_map(|record| record.position)
-                .any(|later_position| later_position.timeline < grant.timeline && Some(later_position) > grant.position)
+            && later.filter_map(|record| record.position).any(|later_position| {
+                later_position.timeline < grant.timeline && Some(later_position) > grant.position
+            })
     }
 
     /// Returns whether the control file shows that the server of `node` was writable without a grant: it last ran out

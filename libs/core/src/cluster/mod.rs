@@ -9,42 +9,42 @@
 //! * **I-4** [`ClusterState::apply`] is total and deterministic: it accepts or rejects every command, and never panics.
 
 mod access;
+mod agent_start;
 mod apply;
 mod client_admission;
 mod command;
-mod scheduled_jobs;
-mod fencing;
-pub mod promotion_gate;
-mod upgrade_inheritance;
+mod failover_risk;
 mod feature_level;
+mod fencing;
+mod id_allocation;
 mod lineage;
 mod members;
-mod id_allocation;
-mod role_change;
-mod settings_history;
-mod scheduled_switchover;
 mod pooler_pause;
-mod agent_start;
 mod procedure;
-mod tags;
+pub mod promotion_gate;
 mod quorum;
 mod removal;
 mod restarts;
 mod restore;
-mod failover_risk;
+mod role_change;
 mod rollout;
 mod rollout_commands;
+mod scheduled_jobs;
+mod scheduled_switchover;
 mod server_settings;
 mod settings;
+mod settings_history;
 mod settings_keys;
 mod site;
-mod sync_standbys;
 mod state;
-mod sync_rule;
-mod sync_change;
 mod switchover_target;
+mod sync_change;
+mod sync_rule;
+mod sync_standbys;
+mod tags;
 mod upgrade;
 mod upgrade_in_place;
+mod upgrade_inheritance;
 mod upgrade_options;
 mod voters;
 
@@ -52,40 +52,44 @@ pub use access::{CredentialChange, CredentialRegistry, IssuedCredential};
 pub use apply::{Applied, Rejected};
 pub use client_admission::ClientAdmission;
 pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
-pub use scheduled_jobs::{DrilledBackup, ScheduledJobs, JobRun, JobCommand, JobKind, JobRequest, JobOutcome, JobRecord};
+pub use failover_risk::{FailoverRisk, failover_risk};
+pub use feature_level::{FEATURE_LEVEL, GateDecision};
 pub(crate) use fencing::self_fencing_proof;
 pub use fencing::{ManualFence, StonithMode, StonithProof};
-pub use upgrade_inheritance::{ARCHIVE_PARAMETERS, Inheritance, Predecessor};
-pub use feature_level::{GateDecision, FEATURE_LEVEL};
-pub use settings_history::SettingsVersion;
-pub use scheduled_switchover::PlannedSwitchover;
 pub use pooler_pause::{POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 pub use procedure::*;
-pub use tags::{KNOWN_TAGS, KnownTag, normalize_tag};
 pub use quorum::{Pledged, Quorum, Replica};
 pub use removal::{Membership, RemovalStep};
-pub use restarts::{RestartCommand, RollingRestart, RestartOutcome};
+pub use restarts::{RestartCommand, RestartOutcome, RollingRestart};
 pub use restore::{
     InPlaceRestore, PastRestore, RestoreCommand, RestorePhase, RestorePoint, RestoreReached, RestoreTarget,
     RestoredTimeline, Restores,
 };
-pub use failover_risk::{FailoverRisk, failover_risk};
 pub use rollout::{
     CancelFilter, PastRollout, ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX, Rollout, RolloutCommand, RolloutLimits,
     RolloutPhase, RolloutPlan, RolloutStep, Rollouts, StepClass, StepIntent, StepReport,
 };
+pub use scheduled_jobs::{
+    DrilledBackup, JobCommand, JobKind, JobOutcome, JobRecord, JobRequest, JobRun, ScheduledJobs,
+};
+pub use scheduled_switchover::PlannedSwitchover;
 pub use server_settings::{ServerSettings, SettingChange};
 pub use settings::{BackupSourceRule, Settings, SettingsError, SyncMode, SyncSite};
+pub use settings_history::SettingsVersion;
 pub use settings_keys::{AssignError, SETTING_KEYS, SettingKey, sync_mode_name};
-pub use site::{StandbyClusterState, SourceSite, SiteCommand, SitePhase};
-pub use sync_standbys::{AUTO, auto_standby_count};
+pub use site::{SiteCommand, SitePhase, SourceSite, StandbyClusterState};
 pub use state::{
     ClusterState, EpochRecord, Event, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
     Switchover, SwitchoverOutcome, SwitchoverPhase,
 };
+pub use switchover_target::{
+    TARGET_MAX_AGE, TargetError, check_logical_slots, check_switchover_target, choose_target,
+};
 pub use sync_rule::SyncRule;
-pub use switchover_target::{TARGET_MAX_AGE, TargetError, choose_target, check_switchover_target, check_logical_slots};
-pub use upgrade::{UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeRequest, UpgradePhase};
+pub use sync_standbys::{AUTO, auto_standby_count};
+pub use tags::{KNOWN_TAGS, KnownTag, normalize_tag};
+pub use upgrade::{UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradePhase, UpgradeRequest};
 pub use upgrade_in_place::TransferMode;
+pub use upgrade_inheritance::{ARCHIVE_PARAMETERS, Inheritance, Predecessor};
 pub use upgrade_options::{NO_BACKUP, UPGRADE_GATE_LEVEL, UpgradeHealth, UpgradeOptions, UpgradeUpdate};
 pub use voters::LeaseVoters;

@@ -7,10 +7,11 @@
 //! that level must therefore equal those of the release that has only level 0.
 
 mod messages;
+mod restore;
 
 use super::{
-    Cause, ClusterState, EpochChange, MemberKind, Pledged, Quorum, Release, RestorePhase, SitePhase,
-    StonithMode, SyncMode, SyncRule, UNKNOWN_LOSS, self_fencing_proof,
+    Cause, ClusterState, EpochChange, MemberKind, Pledged, Quorum, Release, SitePhase, StonithMode, SyncMode,
+    SyncRule, UNKNOWN_LOSS, self_fencing_proof,
 };
 use crate::ids::NodeId;
 use crate::pg::Position;
@@ -18,6 +19,7 @@ use crate::reason::Reason;
 use crate::sabotage::Rule;
 use crate::units::Size;
 use messages::uncovered;
+use restore::{data_is_on_restored_timeline, no_restore_in_progress};
 use std::collections::BTreeSet;
 
 /// Evaluates every check for the grant. The grant is accepted if all of them pass.
@@ -179,99 +181,6 @@ fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
-/// During an in-place restore, only the restored node may be promoted: after the operator has committed the restore,
-/// and at the position that was inspected.
-fn no_restore_in_progress(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "no-restore-in-the-way";
-    let Some(running) = &state.restores.running else {
-        return match change.cause {
-            Cause::Restore => Reason::blocked(
-                ID,
-                "no in-place restore is in progress",
-                "No action is needed. The restore has ended.",
-            ),
-            _ => Reason::passed(ID, "no in-place restore is in progress"),
-        };
-    };
-    let name = state.name_of(running.node);
-    let pledged_position = change.released.get(&change.to).and_then(Release::effective_position);
-    let inspected = running.reached.as_ref().map(|reached| reached.position);
-    let is_restore_grant = change.cause == Cause::Restore
-        && change.to == running.node
-        && running.phase == RestorePhase::Committing
-        && change.from == running.epoch;
-    if is_restore_grant && inspected.is_some() && pledged_position == inspected {
-        return Reason::passed(
-            ID,
-            format!("node \"{name}\" is at the position where the restore was committed"),
-        );
-    }
-    if is_restore_grant {
-        let at = pledged_position.map_or_else(|| "an unknown position".to_owned(), |pledged_position| pledged_position.to_string());
-        return Reason::blocked(
-            ID,
-            format!("node \"{name}\" is at {at}, but the restore was committed at a different position"),
-            format!(
-                "Wait for node \"{name}\" to reach the recovery target again, or run \"pgctl restore \
-                 --abort\"."
-            ),
-        );
-    }
-    Reason::blocked(
-        ID,
-        format!(
-            "an in-place restore is in progress on node \"{name}\" ({})",
-            running.phase.name()
-        ),
-        "Check \"pgctl restore --status\", then use --commit or --abort.",
-    )
-}
-
-/// After an in-place restore, positions in the old history are ahead of the restored one, but must not count.
-fn data_is_on_restored_timeline(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "data-is-on-the-restored-line";
-    let Some(restored) = state.restores.line else {
-        return Reason::passed(ID, "no in-place restore restricts the timeline");
-    };
-    if keeps_same_holder(state, change) || change.cause == Cause::Restore {
-        return Reason::passed(
-            ID,
-            format!(
-                "node \"{}\" continues with its own data",
-                state.name_of(change.to)
-            ),
-        );
-    }
-    if change.cause == Cause::ManualFailover && accepted_loss(state, change).is_some() {
-        return Reason::passed(ID, "the operator accepted the loss of the restored data");
-    }
-    let unrestored = change.released.iter().find(|(node, release)| {
-        release
-            .effective_position()
-            .is_some_and(|position| !state.restores.position_counts(**node, position))
-    });
-    match unrestored {
-        None => Reason::passed(
-            ID,
-            format!(
-                "all relevant WAL positions are on timeline {} or later",
-                restored.timeline
-            ),
-        ),
-        Some((node, _)) => Reason::blocked(
-            ID,
-            format!(
-                "node \"{}\" still has the data from before the restore",
-                state.name_of(*node)
-            ),
-            format!(
-                "Start node \"{}\", which has the restored data.",
-                state.name_of(restored.node)
-            ),
-        ),
-    }
-}
-
 fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "target-can-hold";
     let name = state.name_of(change.to);
@@ -300,7 +209,9 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
             ),
             format!("Run \"pgctl unfence {name}\"."),
         ),
-        Some(_) if state.maintenance.contains(&change.to) && !is_manual && !keeps_same_holder(state, change) => {
+        Some(_)
+            if state.maintenance.contains(&change.to) && !is_manual && !keeps_same_holder(state, change) =>
+        {
             Reason::blocked(
                 ID,
                 format!("node \"{name}\" is in maintenance"),
@@ -452,7 +363,10 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
         };
         proved || quorum.covered_by(&intact_for(quorum))
     };
-    match Quorum::possible(rules).into_iter().find(|quorum| !is_covered(quorum)) {
+    match Quorum::possible(rules)
+        .into_iter()
+        .find(|quorum| !is_covered(quorum))
+    {
         None => Reason::passed(
             ID,
             format!(
@@ -526,7 +440,11 @@ fn covered_by_later_holder(rules: &[SyncRule], quorum: &Quorum, released: &Pledg
 /// Returns the most advanced position among the pledged nodes, and the nodes at that position.
 #[must_use]
 pub fn most_advanced(change: &EpochChange) -> Option<(Position, BTreeSet<NodeId>)> {
-    let best = change.released.values().filter_map(Release::effective_position).max()?;
+    let best = change
+        .released
+        .values()
+        .filter_map(Release::effective_position)
+        .max()?;
     let nodes_at_best = change
         .released
         .iter()
@@ -546,7 +464,11 @@ fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
         );
     }
     let name = state.name_of(change.to);
-    let Some(target) = change.released.get(&change.to).and_then(Release::effective_position) else {
+    let Some(target) = change
+        .released
+        .get(&change.to)
+        .and_then(Release::effective_position)
+    else {
         return Reason::blocked(
             ID,
             format!("node \"{name}\" has not pledged, or its server is not running"),
@@ -554,14 +476,16 @@ fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
         );
     };
     match most_advanced(change) {
-        Some((best, nodes_at_best)) if target < best && accepted_loss(state, change).is_none() => Reason::blocked(
-            ID,
-            format!(
-                "node \"{name}\" is at {target}, behind {} at {best}",
-                node_names(state, nodes_at_best)
-            ),
-            "No action is needed. The coordinator chooses the most advanced node.",
-        ),
+        Some((best, nodes_at_best)) if target < best && accepted_loss(state, change).is_none() => {
+            Reason::blocked(
+                ID,
+                format!(
+                    "node \"{name}\" is at {target}, behind {} at {best}",
+                    node_names(state, nodes_at_best)
+                ),
+                "No action is needed. The coordinator chooses the most advanced node.",
+            )
+        }
         _ => Reason::passed(
             ID,
             format!("node \"{name}\" is at {target}, and no pledged node is ahead"),

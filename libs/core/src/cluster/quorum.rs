@@ -65,9 +65,16 @@ impl Quorum {
     pub fn possible(recorded: &[SyncRule]) -> Vec<Quorum> {
         let mut quorums: Vec<Quorum> = recorded.iter().map(Quorum::from_rule).collect();
         for same_primary in recorded.chunk_by(|a, b| a.primary == b.primary) {
-            let synchronous = || same_primary.iter().filter(|rule| rule.k > 0).map(Quorum::from_rule);
-            if let (Some(newest), Some(k)) = (synchronous().next_back(), synchronous().map(|quorum| quorum.k).min())
-                && synchronous().count() > 1
+            let synchronous = || {
+                same_primary
+                    .iter()
+                    .filter(|rule| rule.k > 0)
+                    .map(Quorum::from_rule)
+            };
+            if let (Some(newest), Some(k)) = (
+                synchronous().next_back(),
+                synchronous().map(|quorum| quorum.k).min(),
+            ) && synchronous().count() > 1
             {
                 let members = synchronous().flat_map(|quorum| quorum.members).collect();
                 quorums.push(Quorum { k, members, ..newest });
@@ -162,7 +169,12 @@ mod tests {
         let pledge = |id: u64, data: Option<u32>| Pledged::from([(NodeId(id), data.map(DataId))]);
         assert!(quorum.covered_by(&pledge(2, Some(20))));
         assert!(quorum.covered_by(&pledge(1, Some(10))));
-        for other in [pledge(2, Some(21)), pledge(2, None), pledge(1, Some(20)), pledge(1, None)] {
+        for other in [
+            pledge(2, Some(21)),
+            pledge(2, None),
+            pledge(1, Some(20)),
+            pledge(1, None),
+        ] {
             assert!(!quorum.covered_by(&other), "{other:?}");
         }
     }
@@ -176,7 +188,11 @@ mod tests {
                 .collect(),
             ..rule(2, &[2])
         };
-        assert!(unsatisfiable(&[(1, 10), (2, 20)]).quorum().covered_by(&pledged(&[])));
+        assert!(
+            unsatisfiable(&[(1, 10), (2, 20)])
+                .quorum()
+                .covered_by(&pledged(&[]))
+        );
         assert!(!unsatisfiable(&[]).quorum().covered_by(&pledged(&[])));
     }
 

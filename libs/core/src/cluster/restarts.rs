@@ -63,8 +63,10 @@ impl ClusterState {
         at: WallTime,
     ) -> Outcome {
         let restart = self.restart.as_ref();
-        let paused =
-            restart.is_some_and(|rolling| self.procedures.is_paused(ProcedureKind::Restart, &rolling.request));
+        let paused = restart.is_some_and(|rolling| {
+            self.procedures
+                .is_paused(ProcedureKind::Restart, &rolling.request)
+        });
         let Some(rolling) = &mut self.restart else {
             return match (command, request) {
                 (RestartCommand::Order { nodes, due, in_place }, Some(request)) => {
@@ -89,9 +91,12 @@ impl ClusterState {
                 "a restart is already in progress or scheduled; see \"pgctl status\", or run \"pgctl \
                  restart --cancel\"",
             )),
-            RestartCommand::Begin { node } if rolling.turn.is_none() && rolling.left.contains(node) && !paused => {
+            RestartCommand::Begin { node }
+                if rolling.turn.is_none() && rolling.left.contains(node) && !paused =>
+            {
                 rolling.turn = Some(*node);
-                let restarts_primary_in_place = rolling.in_place && self.holder == Some(*node) && self.switchover.is_none();
+                let restarts_primary_in_place =
+                    rolling.in_place && self.holder == Some(*node) && self.switchover.is_none();
                 let switchover = rolling.switchover_request_id();
                 if restarts_primary_in_place {
                     // Switch over to the same node. Apart from the target, this is an ordinary switchover.
@@ -123,7 +128,11 @@ impl ClusterState {
                     .into_iter()
                     .map(|node| self.name_of(node))
                     .collect();
-                self.end_restart(false, format!("{why}; not restarted: {}", remaining.join(", ")), at);
+                self.end_restart(
+                    false,
+                    format!("{why}; not restarted: {}", remaining.join(", ")),
+                    at,
+                );
                 Ok(Applied::Done)
             }
         }

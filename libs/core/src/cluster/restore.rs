@@ -228,7 +228,12 @@ fn no_restore_error() -> super::Rejected {
 }
 
 impl ClusterState {
-    pub(super) fn change_restore(&mut self, request: Option<&RequestId>, command: &RestoreCommand, at: WallTime) -> Outcome {
+    pub(super) fn change_restore(
+        &mut self,
+        request: Option<&RequestId>,
+        command: &RestoreCommand,
+        at: WallTime,
+    ) -> Outcome {
         match command {
             RestoreCommand::Begin { node, target } => self.begin_restore(request, *node, target, at),
             RestoreCommand::Stopped { id, released } => self.restore_stopped(id, released, at),

@@ -1,7 +1,7 @@
 //! Applies rollout commands from operators and from the executor.
 
 use super::apply::{Outcome, conflict};
-use super::rollout::{MESSAGE_MAX, MAX_PAST_ROLLOUTS};
+use super::rollout::{MAX_PAST_ROLLOUTS, MESSAGE_MAX};
 use super::{
     Applied, ClusterState, PROCEDURE_LEVEL, ProcedureKind, Rejected, Rollout, RolloutCommand, RolloutPhase,
     RolloutPlan, StepIntent, StepReport,
@@ -15,27 +15,36 @@ fn truncate_text(text: &str) -> String {
 }
 
 impl ClusterState {
-    pub(super) fn change_rollout(&mut self, request: Option<&RequestId>, command: &RolloutCommand, at: WallTime) -> Outcome {
+    pub(super) fn change_rollout(
+        &mut self,
+        request: Option<&RequestId>,
+        command: &RolloutCommand,
+        at: WallTime,
+    ) -> Outcome {
         match command {
             RolloutCommand::Start { plan } => self.start_rollout(request, plan, at),
-            RolloutCommand::Pause { id } => self.change_rollout_phase(id, at, |rollout| match rollout.phase {
-                RolloutPhase::Running => Ok(Some((RolloutPhase::Paused, "paused by an operator"))),
-                RolloutPhase::Paused => Ok(None),
-                phase => Err(conflict(
-                    "not-running",
-                    format!("the rollout is in phase \"{}\"", phase.name()),
-                )),
-            }),
-            RolloutCommand::Resume { id } => self.change_rollout_phase(id, at, |rollout| match rollout.phase {
-                RolloutPhase::Paused | RolloutPhase::Failed => {
-                    Ok(Some((RolloutPhase::Running, "resumed by an operator")))
-                }
-                RolloutPhase::Running => Ok(None),
-                phase => Err(conflict(
-                    "not-paused",
-                    format!("the rollout is in phase \"{}\"", phase.name()),
-                )),
-            }),
+            RolloutCommand::Pause { id } => {
+                self.change_rollout_phase(id, at, |rollout| match rollout.phase {
+                    RolloutPhase::Running => Ok(Some((RolloutPhase::Paused, "paused by an operator"))),
+                    RolloutPhase::Paused => Ok(None),
+                    phase => Err(conflict(
+                        "not-running",
+                        format!("the rollout is in phase \"{}\"", phase.name()),
+                    )),
+                })
+            }
+            RolloutCommand::Resume { id } => {
+                self.change_rollout_phase(id, at, |rollout| match rollout.phase {
+                    RolloutPhase::Paused | RolloutPhase::Failed => {
+                        Ok(Some((RolloutPhase::Running, "resumed by an operator")))
+                    }
+                    RolloutPhase::Running => Ok(None),
+                    phase => Err(conflict(
+                        "not-paused",
+                        format!("the rollout is in phase \"{}\"", phase.name()),
+                    )),
+                })
+            }
             RolloutCommand::Abort { id, undo } => {
                 let undo = *undo;
                 self.change_rollout_phase(id, at, move |rollout| abort(rollout, undo))
@@ -344,7 +353,8 @@ fn concurrent_change_error() -> Rejected {
 }
 
 fn record_intent(rollout: &mut Rollout, step: u32, epoch: Epoch, node: NodeId) -> Outcome {
-    if rollout.phase != RolloutPhase::Running || rollout.next_index() != step || rollout.next_step().is_none() {
+    if rollout.phase != RolloutPhase::Running || rollout.next_index() != step || rollout.next_step().is_none()
+    {
         return Err(concurrent_change_error());
     }
     let before = rollout.intent.map_or(0, |intent| intent.attempt);

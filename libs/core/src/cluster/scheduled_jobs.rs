@@ -139,11 +139,7 @@ pub enum JobCommand {
     /// The coordinator assigns a run to a node.
     Claim { duty: JobRun },
     /// The node is about to publish its result.
-    Seal {
-        kind: JobKind,
-        id: String,
-        node: NodeId,
-    },
+    Seal { kind: JobKind, id: String, node: NodeId },
     /// A claimed run, or one that an operator started, has ended.
     End { record: JobRecord },
     /// Requests a run as soon as possible.

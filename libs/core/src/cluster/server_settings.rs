@@ -74,7 +74,9 @@ impl ServerSettings {
             HBA => self.hba = lines(),
             IDENT => self.ident = lines(),
             _ => {
-                let name = key.strip_prefix(PARAMETERS_PREFIX).or(key.strip_prefix(SHORT_PREFIX));
+                let name = key
+                    .strip_prefix(PARAMETERS_PREFIX)
+                    .or(key.strip_prefix(SHORT_PREFIX));
                 let name = name.unwrap_or(key).to_ascii_lowercase();
                 match text {
                     Some(value) => drop(self.parameters.insert(name, value.to_owned())),

@@ -1,6 +1,6 @@
 //! [`ClusterState`] and its basic types. Their field names are a stored format.
 
-use super::{ManualFence, LeaseVoters, Replica, Settings, StonithProof, SyncRule};
+use super::{LeaseVoters, ManualFence, Replica, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::pg::{Lsn, SystemId, TimelineId};
 use crate::redact::Secret;

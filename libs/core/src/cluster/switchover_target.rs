@@ -145,7 +145,11 @@ fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) 
 ///
 /// # Errors
 /// The message names the slots whose positions would be lost.
-pub fn check_logical_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -> Result<(), TargetError> {
+pub fn check_logical_slots(
+    state: &ClusterState,
+    view: &ClusterView,
+    node: NodeId,
+) -> Result<(), TargetError> {
     match missing_slots(state, view, node).as_slice() {
         [] => Ok(()),
         missing => Err(TargetError {
@@ -205,7 +209,8 @@ pub fn choose_target(
             }
         }
     }
-    eligible.into_iter()
+    eligible
+        .into_iter()
         .max()
         .map(|(.., Reverse(node))| node)
         .ok_or_else(|| TargetError {

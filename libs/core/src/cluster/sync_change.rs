@@ -51,7 +51,9 @@ impl ClusterState {
     }
 
     pub(super) fn sync_done(&mut self, rule: &SyncRule, change_number: Option<u64>, at: WallTime) -> Outcome {
-        let is_latest_change = self.sync_change_number().is_none_or(|newest| change_number == Some(newest));
+        let is_latest_change = self
+            .sync_change_number()
+            .is_none_or(|newest| change_number == Some(newest));
         if self.sync.last() != Some(rule) || rule.epoch != self.epoch || !is_latest_change {
             return Err(conflict(
                 "sync-walk-overtaken",

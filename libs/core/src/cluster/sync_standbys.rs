@@ -34,7 +34,8 @@ impl ClusterState {
     /// Returns the effective value of `auto`.
     pub(super) fn auto_standbys_for_cluster(&self) -> u32 {
         let candidates = self.data_members().map(|(node, _)| node);
-        let candidates = candidates.filter(|node| self.is_auto_promotable(*node) && self.may_be_synchronous(*node));
+        let candidates =
+            candidates.filter(|node| self.is_auto_promotable(*node) && self.may_be_synchronous(*node));
         auto_standby_count(candidates.count())
     }
 
@@ -66,7 +67,8 @@ impl ClusterState {
     /// Returns whether `sync_site = other` is set, but a commit can be acknowledged without a copy at another site.
     #[must_use]
     pub fn lacks_remote_copy(&self) -> bool {
-        let is_required = self.settings.sync_site == SyncSite::Other && self.settings.sync_mode != SyncMode::Async;
+        let is_required =
+            self.settings.sync_site == SyncSite::Other && self.settings.sync_mode != SyncMode::Async;
         self.sync_rule().filter(|_| is_required).is_some_and(|rule| {
             let local = rule
                 .members
@@ -243,7 +245,11 @@ mod tests {
             member.nofailover = site == "west";
         }
         proposed.sync_site = SyncSite::Other;
-        assert!(state.describe_fault_tolerance(&proposed).contains("no eligible standby"));
+        assert!(
+            state
+                .describe_fault_tolerance(&proposed)
+                .contains("no eligible standby")
+        );
     }
 
     #[test]
@@ -255,12 +261,20 @@ mod tests {
         assert!(describe(&cluster(2, 1, 1)).contains("any one node"));
         assert!(describe(&cluster(3, 0, 0)).contains("no eligible standby"));
         let mut with_nofailover = cluster(2, 1, 1);
-        with_nofailover.members.get_mut(&NodeId(2)).expect("a member").nofailover = true;
+        with_nofailover
+            .members
+            .get_mut(&NodeId(2))
+            .expect("a member")
+            .nofailover = true;
         assert!(describe(&with_nofailover).contains("no eligible standby"));
         let asynchronous = Settings {
             sync_mode: SyncMode::Async,
             ..Settings::default()
         };
-        assert!(cluster(3, 0, 1).describe_fault_tolerance(&asynchronous).contains("B behind"));
+        assert!(
+            cluster(3, 0, 1)
+                .describe_fault_tolerance(&asynchronous)
+                .contains("B behind")
+        );
     }
 }

@@ -154,7 +154,8 @@ impl ClusterState {
     #[must_use]
     pub fn is_auto_promotable(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
-        member.is_some_and(|member| member.kind == MemberKind::Data) && self.no_failover_reason(node).is_none()
+        member.is_some_and(|member| member.kind == MemberKind::Data)
+            && self.no_failover_reason(node).is_none()
     }
 
     /// Returns the node's failover priority. Among eligible nodes, the one with the highest is promoted.

@@ -8,7 +8,8 @@
 
 use super::apply::{Outcome, conflict};
 use super::{
-    ClientAdmission, Applied, ClusterState, ProcedureKind, TransferMode, UpgradeHealth, UpgradeOptions, UpgradeUpdate,
+    Applied, ClientAdmission, ClusterState, ProcedureKind, TransferMode, UpgradeHealth, UpgradeOptions,
+    UpgradeUpdate,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::redact::Secret;
@@ -455,7 +456,12 @@ impl ClusterState {
     }
 
     /// Enters `phase`. The caller must have checked that the transition is allowed.
-    pub(super) fn enter_upgrade_phase(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
+    pub(super) fn enter_upgrade_phase(
+        &mut self,
+        id: &RequestId,
+        phase: UpgradePhase,
+        at: WallTime,
+    ) -> Outcome {
         let refused_now = self.clients.refused.clone();
         let keeps_abort = self.has_pending_abort();
         let upgrade = self.upgrade_mut(id)?;

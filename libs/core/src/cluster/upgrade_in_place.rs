@@ -6,7 +6,7 @@
 
 use super::apply::{Outcome, conflict};
 use super::upgrade::{no_upgrade_error, wrong_phase_error};
-use super::{Applied, ClusterState, NO_BACKUP, Upgrade, UpgradeRequest, UpgradePhase};
+use super::{Applied, ClusterState, NO_BACKUP, Upgrade, UpgradePhase, UpgradeRequest};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -98,7 +98,10 @@ impl ClusterState {
         let is_single_node = self.data_members().count() < 2;
         let upgrade = self.upgrade.as_mut().ok_or_else(no_upgrade_error)?;
         let (id, phase) = (upgrade.id.clone(), upgrade.phase);
-        if request == UpgradeRequest::Rollback && is_single_node && upgrade.transfer.is_some_and(TransferMode::consumes_old_files) {
+        if request == UpgradeRequest::Rollback
+            && is_single_node
+            && upgrade.transfer.is_some_and(TransferMode::consumes_old_files)
+        {
             return Err(conflict(
                 "no-way-back",
                 "cannot roll back: the new version has modified the only copy of the old data files; \
@@ -124,9 +127,14 @@ impl ClusterState {
                 ));
             }
             (UpgradeRequest::Cutover, _) => {
-                return Err(wrong_phase_error("after the pg_upgrade checks have passed", phase));
+                return Err(wrong_phase_error(
+                    "after the pg_upgrade checks have passed",
+                    phase,
+                ));
             }
-            (UpgradeRequest::Abort, _) => return Err(wrong_phase_error("before the new cluster serves clients", phase)),
+            (UpgradeRequest::Abort, _) => {
+                return Err(wrong_phase_error("before the new cluster serves clients", phase));
+            }
             (UpgradeRequest::Rollback | UpgradeRequest::Finish, _) => {
                 return Err(wrong_phase_error("after a cutover", phase));
             }

@@ -6,7 +6,8 @@
 
 use super::apply::{Outcome, conflict};
 use super::{
-    CredentialRegistry, Applied, ClusterState, ManualFence, Pause, PlannedSwitchover, UPGRADE_GATE_LEVEL, UpgradeHealth,
+    Applied, ClusterState, CredentialRegistry, ManualFence, Pause, PlannedSwitchover, UPGRADE_GATE_LEVEL,
+    UpgradeHealth,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;

@@ -126,7 +126,10 @@ impl ClusterState {
             UpgradeUpdate::Health(health) => upgrade.health = Some(health.clone()),
             UpgradeUpdate::ForwardPorts(forwards) => {
                 if !matches!(upgrade.phase, UpgradePhase::Following | UpgradePhase::Ready) {
-                    return Err(super::upgrade::wrong_phase_error("before a cutover", upgrade.phase));
+                    return Err(super::upgrade::wrong_phase_error(
+                        "before a cutover",
+                        upgrade.phase,
+                    ));
                 }
                 upgrade.forwards_ports = *forwards;
             }

@@ -1,11 +1,11 @@
 //! The checks behind each status code. Each failed check is a [`Reason`] with its own ID.
 
 use super::last_known::Streaming;
-use super::{Endpoint, HealthSnapshot, RequestTime, Query};
+use super::{Endpoint, HealthSnapshot, Query, RequestTime};
 use crate::cluster::{MemberKind, Membership};
 use crate::pg::Lsn;
 use crate::reason::Reason;
-use crate::units::{Size, HumanDuration};
+use crate::units::{HumanDuration, Size};
 use crate::view::{Server, StandbyView};
 use std::time::Duration;
 
@@ -112,7 +112,10 @@ impl<'a> RequestContext<'a> {
         };
         let age = self.now.mono.since(probe.at);
         if age > self.max_age() {
-            return Err(blocked(ID, format!("the server was last probed {} ago", HumanDuration(age))));
+            return Err(blocked(
+                ID,
+                format!("the server was last probed {} ago", HumanDuration(age)),
+            ));
         }
         Ok(&probe.pg.server)
     }
@@ -164,7 +167,10 @@ impl<'a> RequestContext<'a> {
             ));
         }
         if self.primary_is_read_only()? {
-            return Err(blocked("server-takes-writes", "default_transaction_read_only is on"));
+            return Err(blocked(
+                "server-takes-writes",
+                "default_transaction_read_only is on",
+            ));
         }
         Ok(())
     }
@@ -220,7 +226,9 @@ impl<'a> RequestContext<'a> {
     fn primary_is_read_only(&self) -> Result<bool, Reason> {
         match self.fresh_server()? {
             Server::Primary(primary) => Ok(primary.read_only),
-            Server::Unresponsive { .. } if self.postmaster_is_running() => Ok(self.snapshot.last_known.read_only),
+            Server::Unresponsive { .. } if self.postmaster_is_running() => {
+                Ok(self.snapshot.last_known.read_only)
+            }
             other => Err(blocked(
                 "server-is-primary",
                 format!("the server is {}", describe_state(other)),
@@ -355,7 +363,10 @@ impl<'a> RequestContext<'a> {
         }
         Err(blocked(
             "loop-turns",
-            format!("the agent's control loop last ran {} ago", HumanDuration(self.loop_age())),
+            format!(
+                "the agent's control loop last ran {} ago",
+                HumanDuration(self.loop_age())
+            ),
         ))
     }
 
@@ -395,9 +406,16 @@ impl<'a> RequestContext<'a> {
         Ok(())
     }
 
-    fn lag_within_limit(&self, standby: &StandbyView, max_lag_bytes: Option<u64>, by_received: bool) -> Check {
+    fn lag_within_limit(
+        &self,
+        standby: &StandbyView,
+        max_lag_bytes: Option<u64>,
+        by_received: bool,
+    ) -> Check {
         const ID: &str = "lag-is-within-bound";
-        let Some(max_lag_bytes) = max_lag_bytes else { return Ok(()) };
+        let Some(max_lag_bytes) = max_lag_bytes else {
+            return Ok(());
+        };
         let standby_lsn = if by_received {
             standby.position.lsn
         } else {
@@ -451,7 +469,10 @@ fn is_streaming(standby: &StandbyView) -> Check {
     {
         Ok(())
     } else {
-        Err(blocked("streams", "the standby is not streaming from its upstream"))
+        Err(blocked(
+            "streams",
+            "the standby is not streaming from its upstream",
+        ))
     }
 }
 

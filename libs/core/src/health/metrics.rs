@@ -2,12 +2,12 @@
 //! `name`.
 
 use super::checks::RequestContext;
-use super::prometheus::{MetricsPage, count, seconds, from_bool};
+use super::prometheus::{MetricsPage, count, from_bool, seconds};
 use super::{HealthSnapshot, RequestTime};
 use crate::cluster::{Cause, DrilledBackup, JobKind, JobOutcome, JobRecord};
 use crate::decide::node::HEALTH_CHECKS;
+use crate::probe_results::{Disk, ProbeResults, ProbeStatus};
 use crate::view::{Server, StandbyConnection, StandbyView};
-use crate::probe_results::{Disk, ProbeStatus, ProbeResults};
 use std::time::Duration;
 
 /// Renders all series of this node.
@@ -56,7 +56,9 @@ fn agent(page: &mut MetricsPage, facts: &RequestContext<'_>) {
         );
     }
     let local_report = snapshot.view.reports.get(&snapshot.node);
-    let silences = local_report.into_iter().flat_map(|(_, report)| &report.silences_ms);
+    let silences = local_report
+        .into_iter()
+        .flat_map(|(_, report)| &report.silences_ms);
     page.labeled(
         "pgctl_peer_longest_silence_seconds",
         "Longest delay of a lease renewal or its reply from each peer since this agent started.",
@@ -208,10 +210,11 @@ fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
             let state = &facts.snapshot.state;
             let name = |standby: &StandbyConnection| {
                 // Label by member name, because a standby's `application_name` changes with each epoch.
-                let member = state
-                    .members
-                    .iter()
-                    .find(|(id, _)| state.parse_application_name(**id, &standby.application_name).is_some());
+                let member = state.members.iter().find(|(id, _)| {
+                    state
+                        .parse_application_name(**id, &standby.application_name)
+                        .is_some()
+                });
                 let name = member.map_or(&standby.application_name, |(_, member)| &member.name);
                 vec![("standby", name.clone())]
             };
@@ -336,7 +339,14 @@ fn archive(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let is_completed_verify = |record: &&JobRecord| {
         record.kind == JobKind::Verify && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
     };
-    if let Some(record) = snapshot.state.duties.records.iter().rev().find(is_completed_verify) {
+    if let Some(record) = snapshot
+        .state
+        .duties
+        .records
+        .iter()
+        .rev()
+        .find(is_completed_verify)
+    {
         page.gauge(
             "pgctl_verify_alarm",
             "1 if the last scheduled repository verification found damage that could not be repaired.",

@@ -12,9 +12,9 @@ mod checks;
 mod endpoint;
 mod last_known;
 mod metrics;
-mod prometheus;
 mod patroni_bodies;
 mod patroni_metrics;
+mod prometheus;
 mod query;
 mod safety;
 
@@ -174,7 +174,12 @@ pub fn respond(path: &str, query: &str, snapshot: &HealthSnapshot, now: RequestT
 
 /// Computes the response for a parsed request.
 #[must_use]
-pub fn respond_to_endpoint(endpoint: Endpoint, query: &Query, snapshot: &HealthSnapshot, now: RequestTime) -> HealthResponse {
+pub fn respond_to_endpoint(
+    endpoint: Endpoint,
+    query: &Query,
+    snapshot: &HealthSnapshot,
+    now: RequestTime,
+) -> HealthResponse {
     let as_patroni = query.as_patroni.unwrap_or(snapshot.patroni_compatible);
     match endpoint {
         Endpoint::History if as_patroni => HealthResponse::json(200, &patroni_bodies::history(snapshot)),

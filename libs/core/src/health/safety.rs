@@ -198,8 +198,9 @@ impl Cluster<'_> {
         let state = self.state;
         let mut warnings = Vec::new();
         for (node, member) in &state.members {
-            let mut warn =
-                |condition: bool, message: &str| warnings.extend(condition.then(|| format!("{} {message}", member.name)));
+            let mut warn = |condition: bool, message: &str| {
+                warnings.extend(condition.then(|| format!("{} {message}", member.name)))
+            };
             let Some(report) = self.reports.get(node) else {
                 warn(true, "is not responding");
                 continue;
@@ -229,7 +230,8 @@ impl Cluster<'_> {
                 "has not archived its WAL for over 5 minutes",
             );
         }
-        let mut warn = |condition: bool, message: &str| warnings.extend(condition.then(|| message.to_owned()));
+        let mut warn =
+            |condition: bool, message: &str| warnings.extend(condition.then(|| message.to_owned()));
         warn(state.pause.is_some(), "automatic failover is paused");
         warn(
             state.clients.refused.is_some(),

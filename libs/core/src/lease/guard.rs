@@ -202,6 +202,9 @@ mod tests {
         let mut guard = GuardState::default();
         guard.arm(Epoch(3), at(100), at(0));
         guard.record_stop(Epoch(3));
-        assert_eq!((guard.kill_due(at(500)), guard.time_until_action(at(500))), (None, None));
+        assert_eq!(
+            (guard.kill_due(at(500)), guard.time_until_action(at(500))),
+            (None, None)
+        );
     }
 }

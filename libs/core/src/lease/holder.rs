@@ -107,7 +107,8 @@ impl Holder {
         if self.has_ended {
             return None;
         }
-        self.acquire_deadline.get_or_insert(now.plus(self.lease * ACQUIRE_TIMEOUT_LEASES));
+        self.acquire_deadline
+            .get_or_insert(now.plus(self.lease * ACQUIRE_TIMEOUT_LEASES));
         // Over a one-way link, renewals would delay the failover without ever resuming the lease.
         let is_probe = !std::mem::take(&mut self.probe_answered) && self.is_suspended(now);
         let round = self.next_round;
@@ -336,7 +337,10 @@ mod tests {
             holder.on_ack(renewal.round, NodeId(node), &three_voters(), at(1));
         }
         assert!(holder.is_valid(at(99)));
-        assert!(!holder.is_valid(at(100)), "the voters promised only the shorter duration");
+        assert!(
+            !holder.is_valid(at(100)),
+            "the voters promised only the shorter duration"
+        );
     }
 
     #[test]

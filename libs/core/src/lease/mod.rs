@@ -18,12 +18,12 @@
 //!
 //! The design follows Gray and Cheriton (1989) and PaxosLease (Trencseni et al., 2012).
 
+mod guard;
 mod holder;
 mod support;
 mod voter;
-mod guard;
 
+pub use guard::GuardState;
 pub use holder::{Holder, Renewal};
 pub use support::Support;
 pub use voter::{RenewAnswer, Voter};
-pub use guard::GuardState;

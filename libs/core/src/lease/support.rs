@@ -20,7 +20,10 @@ impl Support {
     /// than `latest_deadline`.
     #[must_use]
     pub fn unknown(latest_deadline: ClockReading) -> Support {
-        Support { latest_deadline, version: 0 }
+        Support {
+            latest_deadline,
+            version: 0,
+        }
     }
 
     /// Records that a majority of voter set `version` has given a lease until `deadline`.

@@ -37,9 +37,7 @@ pub enum RenewAnswer {
     /// The voter is bound to the epoch for the duration of the promise.
     Granted,
     /// The voter has pledged to a later epoch.
-    Pledged {
-        to: Epoch,
-    },
+    Pledged { to: Epoch },
     /// The requested promise is longer than the voter's quarantine would cover. The voter can give it once the latest
     /// settings are on its disk.
     TooLong,

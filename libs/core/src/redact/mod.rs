@@ -243,7 +243,9 @@ fn change(key: &str, values: &str) -> String {
         _ => setting(key, value),
     };
     match values.split_once(" -> ") {
-        Some((old, new)) if !new.contains(" -> ") => format!("{} -> {}", redact_value(old), redact_value(new)),
+        Some((old, new)) if !new.contains(" -> ") => {
+            format!("{} -> {}", redact_value(old), redact_value(new))
+        }
         _ => redact_value(values),
     }
 }

@@ -124,7 +124,10 @@ fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
     );
     let redacted = entry("<redacted:2.2>");
     let narrow = |entry: &str| entry.replace("host all", "hostssl shop");
-    assert_eq!(restored(&view, HBA, &narrow(&redacted)), Some(narrow(&entry("c"))));
+    assert_eq!(
+        restored(&view, HBA, &narrow(&redacted)),
+        Some(narrow(&entry("c")))
+    );
     for edited in [
         entry(MASK),
         redacted.replace("ldapserver=a", "ldapserver=b"),

@@ -18,7 +18,9 @@ pub fn classify_sqlstate(sqlstate: Option<&str>) -> SqlErrorClass {
         // lock_not_available, deadlock_detected, serialization_failure
         Some("55P03" | "40P01" | "40001") => SqlErrorClass::LockUnavailable,
         // admin_shutdown, crash_shutdown, cannot_connect_now, idle session timeouts, too many connections
-        None | Some("57P01" | "57P02" | "57P03" | "57P05" | "25P03" | "25P04" | "53300") => SqlErrorClass::ConnectionLost,
+        None | Some("57P01" | "57P02" | "57P03" | "57P05" | "25P03" | "25P04" | "53300") => {
+            SqlErrorClass::ConnectionLost
+        }
         // read_only_sql_transaction: the server is being demoted, or has not been promoted yet.
         Some("25006") => SqlErrorClass::ConnectionLost,
         Some(code) if code.starts_with("08") => SqlErrorClass::ConnectionLost,

@@ -48,7 +48,9 @@ impl World {
         if renewal && self.mutant == Some(Mutant::AddressesLookedUpOnce) {
             return self.net.moved_at(to) <= self.nodes[from].agent_since;
         }
-        is_reply || self.net.knows_address(from, to, self.now) || (renewal && self.net.has_learned_address(from, to))
+        is_reply
+            || self.net.knows_address(from, to, self.now)
+            || (renewal && self.net.has_learned_address(from, to))
     }
 
     /// For the mutant that starts an epoch only when every name is resolved.

@@ -2,7 +2,7 @@
 
 use crate::clock::{MS, Time};
 use crate::losses::Losses;
-use crate::postgres::{Commit, RunState, CommitOrigin};
+use crate::postgres::{Commit, CommitOrigin, RunState};
 use crate::raft::{id, index};
 use crate::wal::WalPoint;
 use crate::world::World;
@@ -136,7 +136,8 @@ impl World {
         }
         for other in 0..self.nodes.len() {
             let it = &self.nodes[other];
-            let by_grant = it.server.writable() && it.halted.is_none() && it.server.manually_promoted_at.is_none();
+            let by_grant =
+                it.server.writable() && it.halted.is_none() && it.server.manually_promoted_at.is_none();
             if other != node && by_grant && !it.unguarded && !unguarded {
                 self.violation(&format!(
                     "two primaries: n{} while n{} is writable",
@@ -279,7 +280,8 @@ impl World {
         reasons: &[Reason],
         wakes: bool,
     ) {
-        if actions == 0 && !wakes && !reasons.iter().any(|reason| !reason.open) && !IDLE_RULES.contains(&rule) {
+        if actions == 0 && !wakes && !reasons.iter().any(|reason| !reason.open) && !IDLE_RULES.contains(&rule)
+        {
             self.violation(&format!("n{} waits ({rule}) and does not say for what", node + 1));
         }
     }
@@ -400,7 +402,8 @@ impl World {
     /// Returns whether several commits were acknowledged since the cluster first converged.
     pub fn acknowledges_commits(&mut self) -> bool {
         let acknowledged = self.checks.acknowledged;
-        acknowledged > *self.checks.commits_at_convergence.get_or_insert(acknowledged) + self.nodes.len() as u64
+        acknowledged
+            > *self.checks.commits_at_convergence.get_or_insert(acknowledged) + self.nodes.len() as u64
     }
 
     fn with_reasons(&self, what: &str) -> String {

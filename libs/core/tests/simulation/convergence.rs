@@ -2,8 +2,8 @@
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
-use crate::final_check::FinalCheck;
 use crate::faults::FaultEvent;
+use crate::final_check::FinalCheck;
 use crate::postgres::RunState;
 use crate::raft::{id, index};
 use crate::world::World;
@@ -75,7 +75,9 @@ impl World {
         };
         let ineligible = self.ineligible_nodes();
         // A node that could not replay the WAL of its grant is not promoted again.
-        let position = self.usable_data(holder).map(|data| self.wal.position(data.position));
+        let position = self
+            .usable_data(holder)
+            .map(|data| self.wal.position(data.position));
         let damaged = (position < state.granted_at).then_some(holder);
         let excluded: Vec<usize> = ineligible.iter().copied().chain(damaged).collect();
         if self.nodes[holder].server.run != RunState::Primary && !self.can_recover_without(&excluded) {

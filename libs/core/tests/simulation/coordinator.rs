@@ -5,7 +5,7 @@ use crate::mutants::Mutant;
 use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::Release;
-use agent_core::decide::cluster::{self, ClusterAction, CoordinatorView, ReleaseRound, PrimaryWalEstimate};
+use agent_core::decide::cluster::{self, ClusterAction, CoordinatorView, PrimaryWalEstimate, ReleaseRound};
 use agent_core::ids::Epoch;
 use std::borrow::Cow;
 use std::collections::BTreeMap;

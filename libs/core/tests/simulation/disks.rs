@@ -16,7 +16,8 @@ impl World {
     pub fn save_copy(&mut self) {
         let node = self.rng.index(self.nodes.len());
         let server = &self.nodes[node].server;
-        let runs = matches!(server.run, RunState::Primary | RunState::Standby) && server.manually_promoted_at.is_none();
+        let runs = matches!(server.run, RunState::Primary | RunState::Standby)
+            && server.manually_promoted_at.is_none();
         let Some(data) = server.data.filter(|data| runs && !data.diverged) else {
             return;
         };
@@ -79,11 +80,15 @@ impl World {
                     .history
                     .iter()
                     .filter(|it| it.epoch > epoch && it.holder == id(*node));
-                state.level == 0 || grants.all(|grant| grant.position <= Some(self.wal.position(data.position)))
+                state.level == 0
+                    || grants.all(|grant| grant.position <= Some(self.wal.position(data.position)))
             });
             intact.map(|(node, data)| (id(*node), Some(data.id))).collect()
         };
-        let furthest = remaining.iter().map(|(_, data)| self.wal.position(data.position)).max();
+        let furthest = remaining
+            .iter()
+            .map(|(_, data)| self.wal.position(data.position))
+            .max();
         // A node that has reached a grant's position has all earlier commits. The exception is a grant that accepted
         // data loss and was followed by a grant at a higher position.
         let proved = |epoch: Epoch| {
@@ -92,7 +97,10 @@ impl World {
                 granted.may_have_lost_bytes.is_none()
                     || later().all(|next| next.epoch <= granted.epoch || next.position <= granted.position)
             };
-            let floor = later().filter(still_valid).filter_map(|record| record.position).min();
+            let floor = later()
+                .filter(still_valid)
+                .filter_map(|record| record.position)
+                .min();
             state.level > 0 && floor.is_some() && floor <= furthest
         };
         !remaining.is_empty()
@@ -106,7 +114,9 @@ impl World {
     pub fn damage_unreplayed_wal(&mut self, node: usize) -> bool {
         // The final check requires a failover after a single fault. With this second fault, only the failed primary
         // might have the WAL.
-        if matches!(self.final_check, crate::final_check::FinalCheck::Running { .. }) || self.scenario.is_some() {
+        if matches!(self.final_check, crate::final_check::FinalCheck::Running { .. })
+            || self.scenario.is_some()
+        {
             return false;
         }
         // Drawing a random number would change the runs that are known to catch the mutants.

@@ -5,7 +5,7 @@ use crate::event::Timer;
 use crate::jobs::Job;
 use crate::mutants::Mutant;
 use crate::node::Agent;
-use crate::postgres::{RunState, CommitOrigin};
+use crate::postgres::{CommitOrigin, RunState};
 use crate::raft::id;
 use crate::tasks::Tasks;
 use crate::wal::WalPoint;
@@ -201,7 +201,11 @@ impl World {
             } else {
                 agent.holder.as_ref().map_or(Epoch(0), Holder::epoch)
             },
-            valid: without_lease || agent.holder.as_ref().is_some_and(|holder| holder.is_valid(reading)),
+            valid: without_lease
+                || agent
+                    .holder
+                    .as_ref()
+                    .is_some_and(|holder| holder.is_valid(reading)),
             fenced: agent.fenced,
             unguarded: None,
             suspended: agent
@@ -320,7 +324,8 @@ impl World {
                 if self.mutant == Some(Mutant::FencedOnceIsEnough) && self.agent(node).fenced >= epoch => {}
             NodeAction::Fence { epoch, why } => self.fence(node, epoch, &why),
             NodeAction::MarkStrayed { .. } => {
-                let known = !self.nodes[node].runs_old_version && self.mutant != Some(Mutant::DivergedDataCounts);
+                let known =
+                    !self.nodes[node].runs_old_version && self.mutant != Some(Mutant::DivergedDataCounts);
                 if let Some(data) = self.nodes[node].server.data.as_mut().filter(|_| known) {
                     data.diverged = true;
                     let newest = data.newest_timeline;
@@ -482,7 +487,8 @@ impl World {
         let lsn = if mutant {
             Some(0)
         } else {
-            self.commit(node, 100, CommitOrigin::Client).map(|point| point.lsn)
+            self.commit(node, 100, CommitOrigin::Client)
+                .map(|point| point.lsn)
         };
         let agent = self.agent(node);
         agent.marking = None;

@@ -99,7 +99,10 @@ impl World {
     pub fn adopt_if_timeline_granted(&mut self, node: usize) {
         let server = &self.nodes[node].server;
         let state = self.raft.newest().clone();
-        let Some(position) = server.position().filter(|_| server.manually_promoted_at.is_some()) else {
+        let Some(position) = server
+            .position()
+            .filter(|_| server.manually_promoted_at.is_some())
+        else {
             return;
         };
         let known = self.state(node).epoch == state.epoch;
@@ -117,7 +120,11 @@ impl World {
     /// Checks that the agent kills a server promoted without a grant, regardless of earlier fences.
     pub fn check_manual_promotion_fenced(&mut self, node: usize) {
         let it = &self.nodes[node];
-        let Some(since) = it.server.manually_promoted_at.filter(|_| it.server.run == RunState::Primary) else {
+        let Some(since) = it
+            .server
+            .manually_promoted_at
+            .filter(|_| it.server.run == RunState::Primary)
+        else {
             return;
         };
         let from = since

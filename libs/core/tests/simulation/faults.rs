@@ -157,7 +157,9 @@ impl World {
                 self.inject(fault);
             }
             FaultEvent::Next => {
-                let pause = self.rng.between(self.plan.fault_interval / 4, self.plan.fault_interval * 2);
+                let pause = self
+                    .rng
+                    .between(self.plan.fault_interval / 4, self.plan.fault_interval * 2);
                 self.after(pause, Event::Fault(FaultEvent::Next));
                 let fault = *self.rng.pick(&self.plan.faults.clone());
                 self.inject(fault);
@@ -218,7 +220,11 @@ impl World {
             Fault::ApplyLag => self.nodes[node].lag_until = self.now + duration,
             Fault::ServerHang => {
                 // Short hangs are tolerated. Long ones are extended beyond every timeout.
-                let duration = if duration > 400 * MS { 4 * duration } else { duration };
+                let duration = if duration > 400 * MS {
+                    4 * duration
+                } else {
+                    duration
+                };
                 let server = &mut self.nodes[node].server;
                 if server.hung_until < self.now {
                     server.hung_since = self.now;

@@ -5,7 +5,7 @@ use crate::event::Event;
 use crate::mutants::Mutant;
 use crate::world::World;
 use agent_core::ids::Epoch;
-use agent_core::lease::{Holder, GuardState};
+use agent_core::lease::{GuardState, Holder};
 
 /// The guard rechecks after at most this time, because a clock may have sped up.
 const LONGEST_WAIT: u64 = 50 * MS;

@@ -4,13 +4,13 @@
 use crate::clock::MS;
 use crate::event::Timer;
 use crate::mutants::Mutant;
-use crate::postgres::{Data, RunState, Step, CommitOrigin};
+use crate::postgres::{CommitOrigin, Data, RunState, Step};
 use crate::raft::{id, index};
 use crate::tasks::SOURCE;
 use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::Replica;
-use agent_core::decide::node::{NodeAction, CopySource};
+use agent_core::decide::node::{CopySource, NodeAction};
 use agent_core::ids::Epoch;
 use agent_core::pg::ControlState;
 use agent_core::view::Upstream;
@@ -89,7 +89,10 @@ impl World {
                     return;
                 }
                 // PostgreSQL would choose a different timeline number.
-                let newest = self.nodes[node].server.data.map_or(0, |data| data.newest_timeline);
+                let newest = self.nodes[node]
+                    .server
+                    .data
+                    .map_or(0, |data| data.newest_timeline);
                 if newest >= timeline.0 && self.mutant.is_none() {
                     self.fence(node, epoch, "the number of its timeline is in use");
                     return;
@@ -216,7 +219,8 @@ impl World {
             }
             // Keep the data until a source to copy from is available.
             NodeAction::SetDataAside { .. }
-                if self.nodes[node].server.run == RunState::Down && self.source_data(node, job.source).is_some() =>
+                if self.nodes[node].server.run == RunState::Down
+                    && self.source_data(node, job.source).is_some() =>
             {
                 self.nodes[node].server.data = None;
                 self.mark_data_intact(node);

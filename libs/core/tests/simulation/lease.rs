@@ -160,9 +160,9 @@ impl World {
         };
         let was_valid = holder.is_valid(reading);
         let extended = if mutant == Some(Mutant::DeadlineFromReply) {
-            agent
-                .renewal_replies
-                .retain(|(answered_round, voters)| answered_round + 4 > round && (*answered_round, *voters) != (round, id(by)));
+            agent.renewal_replies.retain(|(answered_round, voters)| {
+                answered_round + 4 > round && (*answered_round, *voters) != (round, id(by))
+            });
             agent.renewal_replies.push((round, id(by)));
             let voters = agent
                 .renewal_replies
@@ -172,7 +172,8 @@ impl World {
                 .collect();
             state.voters.is_majority(&voters)
                 && holder.renew(reading).is_some_and(|fresh| {
-                    voters.into_iter()
+                    voters
+                        .into_iter()
                         .any(|voter| holder.on_ack(fresh.round, voter, &state.voters, reading))
                 })
         } else {
@@ -349,7 +350,8 @@ impl World {
         let next = request.epoch;
         let state = self.state(node);
         let server = &self.nodes[node].server;
-        if let (Some(wait_for), Some(place), Some(_)) = (request.wait_for, server.position(), &server.receiver)
+        if let (Some(wait_for), Some(place), Some(_)) =
+            (request.wait_for, server.position(), &server.receiver)
             && place.lsn < wait_for.0
             && self.now - request.since < 500 * MS
         {
@@ -396,7 +398,9 @@ impl World {
             self.nodes[node].disk.pledge = pledge;
         }
         let mut delay = 0;
-        if self.nodes[node].server.run == RunState::Standby && self.mutant != Some(Mutant::UpstreamKeptOnPledge) {
+        if self.nodes[node].server.run == RunState::Standby
+            && self.mutant != Some(Mutant::UpstreamKeptOnPledge)
+        {
             let conf = self.conf_without_upstream(node);
             delay = self.reload_server(node, &conf);
             self.agent(node).conf = Some(conf);
@@ -410,7 +414,9 @@ impl World {
         let honors_divergence = self.mutant != Some(Mutant::DivergedDataCounts);
         let server = &self.nodes[node].server;
         // Report no position for data that a job is about to change, or that was written without a grant.
-        let data = server.data.filter(|data| !(job || data.diverged && honors_divergence));
+        let data = server
+            .data
+            .filter(|data| !(job || data.diverged && honors_divergence));
         let agent = self.nodes[node].agent.as_ref();
         let ended = agent.and_then(|agent| agent.receipt).is_some_and(|receipt| {
             receipt.epoch.next() == request.epoch

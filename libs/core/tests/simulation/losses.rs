@@ -145,8 +145,12 @@ impl World {
         self.coverage
             .count("an asynchronous failover lost commits within its bound");
         let lease = self.nodes.iter().map(|node| node.disk.promise_limit).max();
-        let unreported_window = MAX_REPORT_AGE + lease.map_or(0, |lease| Time::try_from(lease.as_micros()).unwrap_or(Time::MAX));
-        let last_knowable = lost.iter().rev().find(|commit| commit.at + unreported_window < last.at);
+        let unreported_window =
+            MAX_REPORT_AGE + lease.map_or(0, |lease| Time::try_from(lease.as_micros()).unwrap_or(Time::MAX));
+        let last_knowable = lost
+            .iter()
+            .rev()
+            .find(|commit| commit.at + unreported_window < last.at);
         let bytes = last_knowable.map_or(0, |commit| self.wal.missing(point, commit.point));
         if bytes > bound {
             self.violation(&format!(

@@ -13,22 +13,23 @@
 //! PGCTL_SIM_SEED=4711 cargo test -p agent-core --test simulation one_seed -- --ignored --nocapture
 //! ```
 
-mod external_promotion;
+mod address_changes;
 mod checks;
 mod clock;
+mod convergence;
 mod coordinator;
+mod coverage;
 mod disks;
 mod driver;
 mod event;
-mod final_check;
+mod external_promotion;
 mod faults;
+mod final_check;
 mod guard;
-mod convergence;
 mod jobs;
 mod lease;
 mod losses;
 mod membership;
-mod address_changes;
 mod mutants;
 mod network;
 mod node;
@@ -45,17 +46,16 @@ mod rng;
 mod stonith;
 mod suspension;
 mod tags;
-mod coverage;
 mod tasks;
 mod unkillable;
 mod versions;
 mod wal;
 mod world;
 
+use coverage::CoverageTotals;
 use mutants::Mutant;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
-use coverage::CoverageTotals;
 use world::{Outcome, World};
 
 const THREADS: u64 = 2;
@@ -70,7 +70,12 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Outcome {
 
 /// Runs `seeds` seeds, stopping early after `limit` failures. Returns the failures in seed order, the number of runs and
 /// the coverage totals.
-fn sweep(first: u64, seeds: u64, mutant: Option<Mutant>, limit: usize) -> (Vec<(u64, Outcome)>, u64, CoverageTotals) {
+fn sweep(
+    first: u64,
+    seeds: u64,
+    mutant: Option<Mutant>,
+    limit: usize,
+) -> (Vec<(u64, Outcome)>, u64, CoverageTotals) {
     let next = AtomicU64::new(first);
     let failures = std::sync::Mutex::new(Vec::new());
     let completed = AtomicU64::new(0);

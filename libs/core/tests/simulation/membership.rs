@@ -176,7 +176,9 @@ impl Run {
     }
 
     fn expect_healthy(&mut self) {
-        self.expect("a healthy cluster", |run| run.world.convergence_blocker().is_empty());
+        self.expect("a healthy cluster", |run| {
+            run.world.convergence_blocker().is_empty()
+        });
         self.expect_commits();
     }
 

@@ -153,9 +153,12 @@ impl Mutant {
             Mutant::PromiseShortened => {
                 Some(&[Fault::Settings, Fault::Settings, Fault::Datagrams, Fault::OneWay])
             }
-            Mutant::UnknownLagIsNone => {
-                Some(&[Fault::PrimaryHostDown, Fault::PrimaryHostDown, Fault::WalStarvation, Fault::CutLink])
-            }
+            Mutant::UnknownLagIsNone => Some(&[
+                Fault::PrimaryHostDown,
+                Fault::PrimaryHostDown,
+                Fault::WalStarvation,
+                Fault::CutLink,
+            ]),
             _ => None,
         }
     }

@@ -9,7 +9,7 @@ use agent_core::cluster::{Command, MemberKind, SyncRule};
 use agent_core::decide::cluster::CoordinatorMemory;
 use agent_core::decide::node::{Conf, NodeMemory};
 use agent_core::ids::{Epoch, NodeId, RequestId};
-use agent_core::lease::{Holder, Support, Voter, GuardState};
+use agent_core::lease::{GuardState, Holder, Support, Voter};
 use agent_core::reason::Reason;
 use agent_core::time::ClockReading;
 use agent_core::view::{ClusterView, FenceReceipt};

@@ -7,8 +7,8 @@ use crate::raft::id;
 use crate::world::World;
 use agent_core::ids::DataId;
 use agent_core::pg::{ControlFile, Lsn, TimelineId};
+use agent_core::probe_results::{ProbeResults, ProbeStatus};
 use agent_core::view::{PgObservation, PrimaryView, Receiver, Server, StandbyConnection, StandbyView};
-use agent_core::probe_results::{ProbeStatus, ProbeResults};
 
 impl World {
     /// Returns the observation that this node's agent version would make.
@@ -105,7 +105,8 @@ impl World {
     /// Returns the probe results. A hung server fails every probe; disk and connection failures are not simulated.
     fn probe_results(&self, node: usize) -> ProbeResults {
         let server = &self.nodes[node].server;
-        let hangs = server.hung_until > self.now && !matches!(server.run, RunState::Down | RunState::Starting);
+        let hangs =
+            server.hung_until > self.now && !matches!(server.run, RunState::Down | RunState::Starting);
         if !hangs {
             return ProbeResults::default();
         }

@@ -112,8 +112,18 @@ impl Fault {
     ];
 
     const DEEP_THEMES: [&'static [Fault]; 7] = [
-        &[Fault::DiskLoss, Fault::NodeCrash, Fault::PrimaryHostDown, Fault::WalStarvation],
-        &[Fault::ManualPromotion, Fault::NodeCrash, Fault::PrimaryHostDown, Fault::AgentCrash],
+        &[
+            Fault::DiskLoss,
+            Fault::NodeCrash,
+            Fault::PrimaryHostDown,
+            Fault::WalStarvation,
+        ],
+        &[
+            Fault::ManualPromotion,
+            Fault::NodeCrash,
+            Fault::PrimaryHostDown,
+            Fault::AgentCrash,
+        ],
         &[
             Fault::ManualPromotion,
             Fault::DiskLoss,
@@ -121,7 +131,12 @@ impl Fault {
             Fault::Misroute,
             Fault::NodeCrash,
         ],
-        &[Fault::NewHolderCrash, Fault::NodeCrash, Fault::PrimaryHostDown, Fault::Switchover],
+        &[
+            Fault::NewHolderCrash,
+            Fault::NodeCrash,
+            Fault::PrimaryHostDown,
+            Fault::Switchover,
+        ],
         &[
             Fault::PrimaryHostDown,
             Fault::WalStarvation,
@@ -134,7 +149,12 @@ impl Fault {
             Fault::AgentCrash,
             Fault::CutLink,
         ],
-        &[Fault::AddressChange, Fault::AddressChange, Fault::NodeCrash, Fault::AgentCrash],
+        &[
+            Fault::AddressChange,
+            Fault::AddressChange,
+            Fault::NodeCrash,
+            Fault::AgentCrash,
+        ],
     ];
 
     /// Fault mixes that each target one part of the protocol.

@@ -31,7 +31,9 @@ impl World {
                     .receiver
                     .as_ref()
                     .is_some_and(|r| r.conn == sender.conn);
-                !alive && (self.net.is_connected(node, sender.node) || now > sender.last_arrival + CONNECTION_TIMEOUT)
+                !alive
+                    && (self.net.is_connected(node, sender.node)
+                        || now > sender.last_arrival + CONNECTION_TIMEOUT)
             })
             .map(|sender| sender.conn)
             .collect();
@@ -116,7 +118,10 @@ impl World {
         }
         // Two manually promoted servers may share a timeline number. A standby of one finds no valid record on the
         // other.
-        if self.wal.has_ungranted_wal(local) && self.wal.has_ungranted_wal(remote) && !self.wal.contains(remote, local) {
+        if self.wal.has_ungranted_wal(local)
+            && self.wal.has_ungranted_wal(remote)
+            && !self.wal.contains(remote, local)
+        {
             return;
         }
         if !self.wal.contains(remote, local) {
@@ -180,7 +185,14 @@ impl World {
             sender.sent = point.lsn;
             sender.last_arrival = (sender.last_arrival + 1).max(self.now + delay);
             let (conn, when) = (sender.conn, sender.last_arrival - self.now);
-            self.after(when, Event::Wal { to, conn, place: point });
+            self.after(
+                when,
+                Event::Wal {
+                    to,
+                    conn,
+                    place: point,
+                },
+            );
         }
     }
 
@@ -252,7 +264,11 @@ impl World {
         let sender = &mut server.senders[at];
         sender.flush = sender.flush.max(lsn);
         // A WAL sender reloads its configuration before it reads feedback that was sent after the signal.
-        if sender.pending.as_ref().is_some_and(|(signaled_at, _)| sent > *signaled_at) {
+        if sender
+            .pending
+            .as_ref()
+            .is_some_and(|(signaled_at, _)| sent > *signaled_at)
+        {
             sender.reload();
         }
         let sender = &server.senders[at];

@@ -3,8 +3,8 @@
 
 use crate::clock::MS;
 use crate::event::Event;
-use crate::final_check::FinalCheck;
 use crate::faults::FaultEvent;
+use crate::final_check::FinalCheck;
 use crate::raft::{id, index};
 use crate::world::World;
 use agent_core::cluster::{Command, StonithMode, StonithProof};
@@ -36,7 +36,10 @@ impl World {
         let max_ms = if self.device_is_reliable() { 500 } else { 4_000 };
         let duration = self.rng.between(100, max_ms) * MS;
         let target = index(target);
-        self.after(duration, Event::Fault(FaultEvent::TurnedOff { by, target, epoch }));
+        self.after(
+            duration,
+            Event::Fault(FaultEvent::TurnedOff { by, target, epoch }),
+        );
     }
 
     fn device_is_reliable(&self) -> bool {

@@ -25,7 +25,9 @@ impl World {
         let holder = it.agent.as_mut().and_then(|agent| agent.holder.as_mut());
         let (Some(holder), Some(guard)) = (
             holder,
-            it.guard.as_mut().filter(|_| self.plan.suspends && !it.runs_old_version),
+            it.guard
+                .as_mut()
+                .filter(|_| self.plan.suspends && !it.runs_old_version),
         ) else {
             return;
         };

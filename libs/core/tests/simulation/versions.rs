@@ -56,7 +56,8 @@ impl World {
 
     /// Downgrades an agent, unless all agents have been upgraded: from then on the feature level may rise.
     pub fn downgrade(&mut self, node: usize) {
-        let others_left = (0..self.nodes.len()).any(|other| other != node && self.nodes[other].runs_old_version);
+        let others_left =
+            (0..self.nodes.len()).any(|other| other != node && self.nodes[other].runs_old_version);
         if others_left && !self.nodes[node].runs_old_version && !self.healed {
             self.coverage.count("an upgraded agent went back");
             self.trace(|| format!("--- n{} goes back to the version before", node + 1));
@@ -93,7 +94,10 @@ impl World {
 
     /// Completes a node's release with the fields that its agent version reports.
     pub fn release_for_version(&self, node: usize, release: Release) -> Release {
-        let diverged = self.nodes[node].agent.as_ref().map(|agent| agent.diverged_timeline);
+        let diverged = self.nodes[node]
+            .agent
+            .as_ref()
+            .map(|agent| agent.diverged_timeline);
         let on_disk = self.nodes[node].server.data.map(|data| data.newest_timeline);
         let newest = on_disk.max(diverged.filter(|number| *number > 0)).map(TimelineId);
         match self.nodes[node].runs_old_version {

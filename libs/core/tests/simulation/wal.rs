@@ -101,7 +101,8 @@ impl Wal {
 
     /// Returns whether the WAL up to `available` includes all WAL up to `required`.
     pub fn contains(&self, available: WalPoint, required: WalPoint) -> bool {
-        self.end_of(available, required.branch).is_some_and(|end| required.lsn <= end)
+        self.end_of(available, required.branch)
+            .is_some_and(|end| required.lsn <= end)
     }
 
     /// Returns the contents of the branch's timeline history file.

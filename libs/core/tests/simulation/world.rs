@@ -2,9 +2,10 @@
 
 use crate::checks::Checks;
 use crate::clock::{Clock, MS, Time};
+use crate::coverage::Coverage;
 use crate::event::{Event, Msg, Queue, ReleaseRequest, Timer};
-use crate::final_check::FinalCheck;
 use crate::faults::FaultEvent;
+use crate::final_check::FinalCheck;
 use crate::mutants::Mutant;
 use crate::network::{DatagramPolicy, Network};
 use crate::node::{Agent, AgentDisk, Node};
@@ -13,7 +14,6 @@ use crate::postgres::{Data, Server, Step};
 use crate::procedures::Scenario;
 use crate::raft::{Raft, RaftEvent, id};
 use crate::rng::Rng;
-use crate::coverage::Coverage;
 use crate::tasks::Effects;
 use crate::wal::Wal;
 use agent_core::cluster::{ClusterState, Command, Member, MemberKind, Secrets};
@@ -239,12 +239,26 @@ impl World {
 
     pub fn agent_after(&mut self, node: usize, delay: Time, timer: Timer) {
         let incarnation = self.nodes[node].incarnation;
-        self.after(delay, Event::Agent { node, incarnation, timer });
+        self.after(
+            delay,
+            Event::Agent {
+                node,
+                incarnation,
+                timer,
+            },
+        );
     }
 
     pub fn server_after(&mut self, node: usize, delay: Time, step: Step) {
         let incarnation = self.nodes[node].server.incarnation;
-        self.after(delay, Event::Server { node, incarnation, step });
+        self.after(
+            delay,
+            Event::Server {
+                node,
+                incarnation,
+                step,
+            },
+        );
     }
 
     /// Sends a message, either over the network or to the same node.
@@ -260,7 +274,10 @@ impl World {
             if let DatagramPolicy::Delay(by) = policy {
                 delay += by;
             }
-            (self.net.is_open(from, to) && policy != DatagramPolicy::Drop, self.net.loss)
+            (
+                self.net.is_open(from, to) && policy != DatagramPolicy::Drop,
+                self.net.loss,
+            )
         } else {
             (self.net.is_connected(from, to), self.net.loss / 4)
         };
@@ -277,7 +294,9 @@ impl World {
 
     fn dispatch(&mut self, event: Event) {
         match &event {
-            Event::Deliver { to, .. } if self.nodes[*to].frozen => return self.nodes[*to].deferred_events.push(event),
+            Event::Deliver { to, .. } if self.nodes[*to].frozen => {
+                return self.nodes[*to].deferred_events.push(event);
+            }
             Event::Agent { node, .. } if self.nodes[*node].frozen => {
                 return self.nodes[*node].deferred_events.push(event);
             }
@@ -301,19 +320,31 @@ impl World {
                     self.receive(from, to, msg);
                 }
             }
-            Event::Agent { node, incarnation, timer } => {
+            Event::Agent {
+                node,
+                incarnation,
+                timer,
+            } => {
                 self.mix_hash(node as u64 + 101);
                 if self.nodes[node].agent.is_some() && self.nodes[node].incarnation == incarnation {
                     self.on_timer(node, timer);
                 }
             }
-            Event::Server { node, incarnation, step } => {
+            Event::Server {
+                node,
+                incarnation,
+                step,
+            } => {
                 self.mix_hash(node as u64 + 201);
                 if self.nodes[node].server.incarnation == incarnation {
                     self.on_server(node, step);
                 }
             }
-            Event::Wal { to, conn, place: point } => {
+            Event::Wal {
+                to,
+                conn,
+                place: point,
+            } => {
                 self.mix_hash(point.lsn);
                 self.on_wal(to, conn, point);
             }
@@ -405,7 +436,9 @@ impl World {
                 from_zero,
                 incarnation,
             } => self.write_sync_marker(node, rule, from_zero, incarnation),
-            Timer::FirstCommitAcknowledged { epoch, place: point } => self.on_first_commit_acknowledged(node, epoch, point),
+            Timer::FirstCommitAcknowledged { epoch, place: point } => {
+                self.on_first_commit_acknowledged(node, epoch, point)
+            }
             Timer::CheckpointDone { request } => {
                 let agent = self.agent(node);
                 agent.checkpointing = false;
@@ -417,10 +450,7 @@ impl World {
     }
 
     pub fn agent(&mut self, node: usize) -> &mut Agent {
-        self.nodes[node]
-            .agent
-            .as_mut()
-            .expect("the agent is running")
+        self.nodes[node].agent.as_mut().expect("the agent is running")
     }
 
     /// Returns the replicated state that `node` has applied.

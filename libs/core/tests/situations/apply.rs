@@ -1,8 +1,8 @@
 //! Tests the effect of commands on the replicated state.
 
-use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, request, rule, serving, pledged_at};
+use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, pledged_at, request, rule, serving};
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, EpochChange,
+    Applied, Cause, ClusterState, Command, EpochChange, JobCommand, JobKind, JobOutcome, JobRecord, JobRun,
     MemberKind, Rejected, Secrets, Settings, StonithProof, SyncMode, SyncRule, UPGRADE_LEVEL,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
@@ -18,7 +18,12 @@ fn grant(to: NodeId, from: u64, lsn: u64) -> Command {
         to,
         cause: Cause::Failover,
         why: "a test".to_owned(),
-        released: [(N1, pledged_at(2, lsn)), (N2, pledged_at(2, lsn)), (N3, pledged_at(2, lsn))].into(),
+        released: [
+            (N1, pledged_at(2, lsn)),
+            (N2, pledged_at(2, lsn)),
+            (N3, pledged_at(2, lsn)),
+        ]
+        .into(),
         receipt: None,
         sync: rule(from + 1, to, 1, &followers),
         may_lose_bytes: None,
@@ -291,11 +296,7 @@ fn any_proof() -> impl Strategy<Value = StonithProof> {
 }
 
 fn any_job_command() -> impl Strategy<Value = JobCommand> {
-    let kind = prop_oneof![
-        Just(JobKind::Backup),
-        Just(JobKind::Drill),
-        Just(JobKind::Verify)
-    ];
+    let kind = prop_oneof![Just(JobKind::Backup), Just(JobKind::Drill), Just(JobKind::Verify)];
     let outcome = prop_oneof![
         Just(JobOutcome::Done),
         Just(JobOutcome::Failed),

@@ -1,13 +1,13 @@
 //! Tests the choice among failover candidates.
 
-use crate::fixtures::{N1, N2, N3, at, coordinator_view, report, round, rule, serving, standby, pledged_at};
+use crate::fixtures::{N1, N2, N3, at, coordinator_view, pledged_at, report, round, rule, serving, standby};
 use agent_core::cluster::{Command, Release, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, decide};
 use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::Lsn;
+use agent_core::probe_results::Disk;
 use agent_core::time::MonoTime;
 use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, Server};
-use agent_core::probe_results::Disk;
 
 const END: u64 = 1 << 30;
 

@@ -1,8 +1,8 @@
 //! Tests combinations of procedures, tags and pauses.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, down, node_view, primary, report, request, round, rule, serving,
-    standby, pledged_at, healthy_holder,
+    N1, N2, N3, at, coordinator_view, down, healthy_holder, node_view, pledged_at, primary, report, request,
+    round, rule, serving, standby,
 };
 use crate::restore::target_lsn;
 use agent_core::cluster::{
@@ -144,7 +144,9 @@ fn config_check_promises_only_what_the_tags_allow() {
         let tags: Vec<_> = tag.into_iter().map(|(name, value)| (N3, name, value)).collect();
         let mut state = cluster(mode, &tags);
         state.sync = vec![rule(1, N1, 1, members)];
-        state.describe_fault_tolerance(&state.settings).contains("survives the loss")
+        state
+            .describe_fault_tolerance(&state.settings)
+            .contains("survives the loss")
     };
     assert!(promises(SyncMode::Strict, None, &[N2, N3]));
     assert!(promises(SyncMode::Strict, Some(("nofailover", "true")), &[N2]));
@@ -279,7 +281,9 @@ fn a_scheduled_switchover_is_dropped_once_its_start_was_rejected() {
         id: "switchover-running".to_owned(),
         message: "another switchover was committed first".to_owned(),
     };
-    state.requests.push_back((planned.switchover_request_id(), Err(refusal)));
+    state
+        .requests
+        .push_back((planned.switchover_request_id(), Err(refusal)));
     state.planned_switchover = Some(planned);
     let mut view = healthy(&state);
     view.wall = WallTime(DUE);

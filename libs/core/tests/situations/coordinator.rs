@@ -1,8 +1,8 @@
 //! Tests the coordinator's decisions.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, SYSTEM, at, coordinator_view, down, bootstrapped, observed, primary, report, request, round,
-    serving, standby, pledged_at, healthy_holder,
+    N1, N2, N3, NOW, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, observed, pledged_at,
+    primary, report, request, round, serving, standby,
 };
 use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, Pause, SwitchoverPhase, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
@@ -166,7 +166,11 @@ fn failed_primary_is_skipped_if_standbys_have_commits() {
     let state = serving(SyncMode::Quorum);
     let view = after_the_fence(
         &state,
-        &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
+        &[
+            (N1, pledged_at(2, 900)),
+            (N2, pledged_at(2, 300)),
+            (N3, pledged_at(2, 300)),
+        ],
     );
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_eq!(change.to, N2);
@@ -185,7 +189,11 @@ fn advanced_node_in_maintenance_does_not_block_failover() {
     state.maintenance.insert(N1);
     let view = after_the_fence(
         &state,
-        &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
+        &[
+            (N1, pledged_at(2, 900)),
+            (N2, pledged_at(2, 300)),
+            (N3, pledged_at(2, 300)),
+        ],
     );
     assert_eq!(granted(assert_rule(&view, "grant-epoch")).to, N2);
 }
@@ -334,13 +342,21 @@ fn switchover_prefers_target_unless_it_lacks_commits() {
     state.switchover.as_mut().expect("under way").phase = SwitchoverPhase::Stopping;
     let view = after_the_fence(
         &state,
-        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
+        &[
+            (N1, pledged_at(2, 300)),
+            (N2, pledged_at(2, 300)),
+            (N3, pledged_at(2, 300)),
+        ],
     );
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_eq!((change.to, change.cause), (N3, Cause::Switchover));
     let view = after_the_fence(
         &state,
-        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 200))],
+        &[
+            (N1, pledged_at(2, 300)),
+            (N2, pledged_at(2, 300)),
+            (N3, pledged_at(2, 200)),
+        ],
     );
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_ne!(change.to, N3);
@@ -397,7 +413,10 @@ fn accepts_data_loss_only_if_unavoidable() {
         assert_eq!((change.to, change.cause), (N2, Cause::ManualFailover));
         change.may_lose_bytes
     };
-    assert_eq!(may_lose(&[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]), None);
+    assert_eq!(
+        may_lose(&[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]),
+        None
+    );
     assert!(may_lose(&[(N2, pledged_at(2, 200)), (N3, pledged_at(2, 300))]).is_some());
 }
 
@@ -426,7 +445,11 @@ fn cold_start_regrants_holder_with_unreplicated_commits() {
     state.sync = vec![crate::fixtures::rule(1, N1, 0, &[])];
     let mut view = after_the_fence(
         &state,
-        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 200)), (N3, pledged_at(2, 200))],
+        &[
+            (N1, pledged_at(2, 300)),
+            (N2, pledged_at(2, 200)),
+            (N3, pledged_at(2, 200)),
+        ],
     );
     view.reports.reports.insert(N1, (NOW, report(N1, down()).into()));
     assert_eq!(granted(assert_rule(&view, "grant-epoch")).to, N1);

@@ -2,7 +2,7 @@
 
 use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
-use agent_core::decide::node::{RestorableBackup, NodeAction, NodeView, CopySource, decide};
+use agent_core::decide::node::{CopySource, NodeAction, NodeView, RestorableBackup, decide};
 use agent_core::pg::{ControlState, Lsn, TimelineId};
 use agent_core::view::{NodeReport, Server, Upstream};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Tests what counts as evidence for the promotion gate: data directory IDs, granted timelines and earlier grants.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, at, coordinator_view, down, node_view, nodes, report, round, rule, serving, standby,
-    pledged_at, healthy_holder,
+    N1, N2, N3, NOW, at, coordinator_view, down, healthy_holder, node_view, nodes, pledged_at, report, round,
+    rule, serving, standby,
 };
 use agent_core::cluster::{
     Applied, Cause, ClusterState, Command, EpochChange, Rejected, Release, SyncMode, SyncRule, promotion_gate,
@@ -84,7 +84,10 @@ fn replaced_data_does_not_count_for_old_commits() {
     let mut state = cluster_with_data_ids(SyncMode::Strict);
     state.sync = vec![with_data_ids(rule(1, N1, 1, &[N2]))];
     let pledged = |data| [(N2, with_data(data, pledged_at(2, 300))), (N3, Release::at(None))];
-    assert_eq!(blocked_checks(&state, &grant(&state, N2, &pledged(original_data_id(N2)))), [""; 0]);
+    assert_eq!(
+        blocked_checks(&state, &grant(&state, N2, &pledged(original_data_id(N2)))),
+        [""; 0]
+    );
     for other in [Some(DataId(99)), None] {
         assert_eq!(
             blocked_checks(&state, &grant(&state, N2, &pledged(other))),
@@ -134,7 +137,10 @@ fn grant_position_proves_earlier_commits() {
     let change = grant(&state, N2, &both);
     commit(&mut state, change);
     // n2 was never promoted. n1 and n3 have lost their disks.
-    let only_n2 = [(N2, with_data(original_data_id(N2), pledged_at(2, 300))), (N3, Release::at(None))];
+    let only_n2 = [
+        (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
+        (N3, Release::at(None)),
+    ];
     assert_eq!(blocked_checks(&state, &grant(&state, N2, &only_n2)), [""; 0]);
     // Any node that has reached the grant's position has those commits. A node behind it may not.
     let never = (
@@ -170,7 +176,10 @@ fn replaced_data_does_not_prove_holder_was_unpromoted() {
             (N1, with_data(original_data_id(N1), pledged_at(2, 300))),
         ]
     };
-    assert_eq!(blocked_checks(&state, &grant(&state, N1, &holder(original_data_id(N2)))), [""; 0]);
+    assert_eq!(
+        blocked_checks(&state, &grant(&state, N1, &holder(original_data_id(N2)))),
+        [""; 0]
+    );
     assert_eq!(
         blocked_checks(&state, &grant(&state, N1, &holder(Some(DataId(99))))),
         ["acknowledged-commits-are-kept"]
@@ -251,7 +260,10 @@ fn holder_with_replaced_data_is_not_promoted() {
         )
     };
     let other = ("not-the-data-that-were-granted".to_owned(), true);
-    assert_eq!(decided(original_data_id(N2), None), ("prepare-promotion".to_owned(), false));
+    assert_eq!(
+        decided(original_data_id(N2), None),
+        ("prepare-promotion".to_owned(), false)
+    );
     assert_eq!(decided(Some(DataId(99)), None), other);
     assert_eq!(decided(original_data_id(N2), Some("pg_promote")), other);
 }
@@ -361,7 +373,12 @@ fn an_accepted_loss_is_not_extended_by_the_next_failover() {
     };
     commit(&mut state, manual);
     // n2 fails before n3 has followed it. The loss of what n3 lacks was never accepted.
-    let left = |lsn| [(N1, Release::at(None)), (N3, with_data(original_data_id(N3), pledged_at(2, lsn)))];
+    let left = |lsn| {
+        [
+            (N1, Release::at(None)),
+            (N3, with_data(original_data_id(N3), pledged_at(2, lsn))),
+        ]
+    };
     assert_eq!(
         blocked_checks(&state, &grant(&state, N3, &left(100))),
         ["acknowledged-commits-are-kept"]
@@ -389,7 +406,10 @@ fn unused_lossy_grant_proves_nothing() {
     ];
     let back = grant(&state, N1, &back);
     commit(&mut state, back);
-    let without_it = [(N2, Release::at(None)), (N3, with_data(original_data_id(N3), pledged_at(2, 100)))];
+    let without_it = [
+        (N2, Release::at(None)),
+        (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
+    ];
     assert_eq!(
         blocked_checks(&state, &grant(&state, N3, &without_it)),
         ["acknowledged-commits-are-kept"]

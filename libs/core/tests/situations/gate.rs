@@ -1,7 +1,9 @@
 //! Tests the promotion gate.
 
-use crate::fixtures::{N1, N2, N3, at, nodes, rule, serving, pledged_at};
-use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, Pause, Release, SyncMode, promotion_gate};
+use crate::fixtures::{N1, N2, N3, at, nodes, pledged_at, rule, serving};
+use agent_core::cluster::{
+    Cause, ClusterState, Command, EpochChange, Pause, Release, SyncMode, promotion_gate,
+};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::TimelineId;
 use agent_core::time::WallTime;
@@ -242,6 +244,16 @@ fn during_a_change_of_voters_a_majority_of_each_set_must_release() {
 
 #[test]
 fn furthest_returns_position_and_nodes() {
-    let change = change(N2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300)), (N1, pledged_at(2, 100))]);
-    assert_eq!(promotion_gate::most_advanced(&change), Some((at(2, 300), nodes(&[N2, N3]))));
+    let change = change(
+        N2,
+        &[
+            (N2, pledged_at(2, 300)),
+            (N3, pledged_at(2, 300)),
+            (N1, pledged_at(2, 100)),
+        ],
+    );
+    assert_eq!(
+        promotion_gate::most_advanced(&change),
+        Some((at(2, 300), nodes(&[N2, N3])))
+    );
 }

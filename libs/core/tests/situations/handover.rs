@@ -1,10 +1,10 @@
 //! Tests that writes move between sites only on evidence from the other site's servers.
 
 use crate::fixtures::{SYSTEM, at};
+use agent_core::pg::SystemId;
 use agent_core::site_handover::{
     Obstacle, RemoteServer, RemoteState, has_received, has_unknown_wal, may_be_restarting, may_promote,
 };
-use agent_core::pg::SystemId;
 use agent_core::view::Server;
 
 fn server(address: &str, state: RemoteState) -> RemoteServer {

@@ -1,7 +1,8 @@
 //! Tests decisions against corrupted reports, which could come from another version, a broken agent or another program.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, node_view, primary, report, round, serving, standby, pledged_at, healthy_holder,
+    N1, N2, N3, at, coordinator_view, healthy_holder, node_view, pledged_at, primary, report, round, serving,
+    standby,
 };
 use agent_core::cluster::{Command, SyncMode, promotion_gate};
 use agent_core::decide;

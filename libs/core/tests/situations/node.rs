@@ -1,7 +1,7 @@
 //! Tests a node's decisions about its server.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, at, configured, down, bootstrapped, node_view, observed, primary, report, request, rule,
+    N1, N2, N3, NOW, at, bootstrapped, configured, down, node_view, observed, primary, report, request, rule,
     serving, standby,
 };
 use agent_core::cluster::{Command, Pause, SyncMode, SyncRule};

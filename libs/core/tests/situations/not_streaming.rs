@@ -5,13 +5,19 @@ use agent_core::cluster::{ClusterState, SyncMode};
 use agent_core::decide::Decision;
 use agent_core::decide::node::{NodeAction, NodeView, decide};
 use agent_core::ids::Epoch;
-use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis, OutdatedBinaries, ReplayProgress, UpstreamSlotState};
 use agent_core::pg::{ControlState, Lsn, SystemId};
+use agent_core::streaming_diagnosis::{
+    OutdatedBinaries, ReplayProgress, StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState,
+};
 use agent_core::time::MonoTime;
 use agent_core::view::Server;
 
 /// Returns the view of n2, which is configured to follow n1 but has not streamed for `seconds`.
-fn not_streaming_for<'a>(state: &'a ClusterState, seconds: u64, diagnosis: StreamingDiagnosis) -> NodeView<'a> {
+fn not_streaming_for<'a>(
+    state: &'a ClusterState,
+    seconds: u64,
+    diagnosis: StreamingDiagnosis,
+) -> NodeView<'a> {
     let mut view = node_view(N2, state, standby(at(2, 250), false));
     view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &[])).into());
     view.memory.lineage = Some(Epoch(1));
@@ -134,9 +140,24 @@ fn only_unavailable_wal_causes_a_copy() {
             "replay-goes-on",
             "wait",
         ),
-        ("a missing slot", slot(UpstreamSlotState::Missing), "slot-is-ready", "wait"),
-        ("a slot in use", slot(UpstreamSlotState::Active), "slot-is-ready", "wait"),
-        ("a lost slot", slot(UpstreamSlotState::Lost), "slot-is-ready", "wait"),
+        (
+            "a missing slot",
+            slot(UpstreamSlotState::Missing),
+            "slot-is-ready",
+            "wait",
+        ),
+        (
+            "a slot in use",
+            slot(UpstreamSlotState::Active),
+            "slot-is-ready",
+            "wait",
+        ),
+        (
+            "a lost slot",
+            slot(UpstreamSlotState::Lost),
+            "slot-is-ready",
+            "wait",
+        ),
         (
             "nothing that is known",
             slot(UpstreamSlotState::Free),
@@ -218,10 +239,16 @@ fn restarts_immediately_if_settings_block_replay() {
         ..StreamingDiagnosis::default()
     };
     let mut view = not_streaming_for(&state, 0, diagnosis.clone());
-    assert_eq!(outcome(&decide(&view)), ("settings-suffice-for-replay", "restart"));
+    assert_eq!(
+        outcome(&decide(&view)),
+        ("settings-suffice-for-replay", "restart")
+    );
     view.pg = standby(at(2, 250), true);
     view.pg.not_streaming = Some(diagnosis);
-    assert_eq!(outcome(&decide(&view)), ("settings-suffice-for-replay", "restart"));
+    assert_eq!(
+        outcome(&decide(&view)),
+        ("settings-suffice-for-replay", "restart")
+    );
 }
 
 #[test]

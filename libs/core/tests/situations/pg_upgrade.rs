@@ -3,7 +3,8 @@
 
 use crate::fixtures::*;
 use agent_core::cluster::{
-    ClusterState, Command, SyncMode, TransferMode, UPGRADE_LEVEL, UpgradeCommand, UpgradeRequest, UpgradePhase, promotion_gate,
+    ClusterState, Command, SyncMode, TransferMode, UPGRADE_LEVEL, UpgradeCommand, UpgradePhase,
+    UpgradeRequest, promotion_gate,
 };
 use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
 use agent_core::decide::node::{NodeAction, decide};
@@ -121,11 +122,18 @@ fn at_most_one_cluster_accepts_writes() {
 
     // The old primary's files now belong to the new version, whatever position it has reported.
     let to_old_primary = crate::gate::change(N1, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
-    assert!(!promotion_gate::all_passed(&promotion_gate::check(&state, &to_old_primary)));
+    assert!(!promotion_gate::all_passed(&promotion_gate::check(
+        &state,
+        &to_old_primary
+    )));
     let mut view = coordinator_view(N2, &state, Vec::new());
     view.memory.round = Some(round(
         2,
-        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
+        &[
+            (N1, pledged_at(2, 300)),
+            (N2, pledged_at(2, 300)),
+            (N3, pledged_at(2, 300)),
+        ],
     ));
     let decided = decide_for_all(&view);
     let Some(ClusterAction::Propose(Command::ChangeEpoch(change))) = decided.actions.first() else {

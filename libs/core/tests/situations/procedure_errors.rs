@@ -1,6 +1,6 @@
 //! Tests how the coordinator records the errors of the procedures that it executes.
 
-use crate::fixtures::{N1, N2, N3, at, down, node_view, observed, primary, report, healthy_holder};
+use crate::fixtures::{N1, N2, N3, at, down, healthy_holder, node_view, observed, primary, report};
 use crate::procedures::{AT, control, first_state, healthy, proposal, started};
 use agent_core::cluster::ProcedureState::{NeedsOperator, Running};
 use agent_core::cluster::{

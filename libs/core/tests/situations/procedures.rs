@@ -1,7 +1,8 @@
 //! Tests procedure records, and the controls that apply to every kind.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, down, nodes, primary, request, rule, serving, standby, pledged_at, healthy_holder,
+    N1, N2, N3, at, coordinator_view, down, healthy_holder, nodes, pledged_at, primary, request, rule,
+    serving, standby,
 };
 use crate::restore::{reached, target_lsn};
 use agent_core::cluster::ProcedureControl::{Cancel, Pause, Resume};
@@ -9,9 +10,10 @@ use agent_core::cluster::ProcedureState::{
     Canceled, Failed, NeedsOperator, Paused, Running, Scheduled, Succeeded,
 };
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, JobRun, JobCommand, JobKind, EpochChange, FEATURE_LEVEL, SourceSite,
-    PlannedSwitchover, ProcedureCommand, ProcedureControl, ProcedureState, Rejected, RestartCommand, RestoreCommand,
-    RolloutCommand, RolloutPhase, RolloutPlan, RolloutStep, Secrets, SiteCommand, SyncMode, UpgradeCommand,
+    Applied, Cause, ClusterState, Command, EpochChange, FEATURE_LEVEL, JobCommand, JobKind, JobRun,
+    PlannedSwitchover, ProcedureCommand, ProcedureControl, ProcedureState, Rejected, RestartCommand,
+    RestoreCommand, RolloutCommand, RolloutPhase, RolloutPlan, RolloutStep, Secrets, SiteCommand, SourceSite,
+    SyncMode, UpgradeCommand,
 };
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
 use agent_core::ids::{DataId, NodeId};
@@ -72,14 +74,22 @@ pub fn start(kind: &str, id: &str) -> Command {
                 due: None,
                 in_place: false,
             };
-            Command::Restart { request, act: command, at }
+            Command::Restart {
+                request,
+                act: command,
+                at,
+            }
         }
         "reinit" => {
             let command = Box::new(ProcedureCommand::RequestReinit {
                 node: N2,
                 delete_old_data: false,
             });
-            Command::Procedure { request, act: command, at }
+            Command::Procedure {
+                request,
+                act: command,
+                at,
+            }
         }
         "restore" => Command::Restore {
             request,
@@ -160,8 +170,8 @@ pub fn started(kind: &str) -> ClusterState {
 }
 
 fn apply_procedure(state: &mut ClusterState, command: ProcedureCommand) -> Result<Applied, Rejected> {
-    let request =
-        matches!(command, ProcedureCommand::Control { .. }).then(|| request(&format!("r{}", state.requests.len())));
+    let request = matches!(command, ProcedureCommand::Control { .. })
+        .then(|| request(&format!("r{}", state.requests.len())));
     state.apply(&Command::Procedure {
         request,
         act: Box::new(command),
@@ -194,7 +204,9 @@ fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
         decided: None,
     };
     state
-        .apply(&Command::ChangeEpoch(Box::new(change.with_gate_decision(state, &[]))))
+        .apply(&Command::ChangeEpoch(Box::new(
+            change.with_gate_decision(state, &[]),
+        )))
         .unwrap();
 }
 
@@ -398,7 +410,10 @@ fn a_reinit_replaces_the_data_directory_exactly_once() {
         apply_procedure(&mut state, begin(old.map(DataId))).unwrap();
         // After a crash before the rename, and after one during the copy.
         assert!(state.reinit_due(N2, &with_data(old, down())).is_some());
-        assert_eq!(apply_procedure(&mut state, begin(old.map(DataId))), Ok(Applied::Unchanged));
+        assert_eq!(
+            apply_procedure(&mut state, begin(old.map(DataId))),
+            Ok(Applied::Unchanged)
+        );
         let copy = PgObservation {
             unrecovered: true,
             ..with_data(None, down())
@@ -540,7 +555,11 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
         );
         grant(&mut state, Cause::Restore, N2);
         open_gate(&mut state);
-        assert_eq!(next_move(&state, N2, Some(state.epoch)), RolloutAction::Idle, "{phase:?}");
+        assert_eq!(
+            next_move(&state, N2, Some(state.epoch)),
+            RolloutAction::Idle,
+            "{phase:?}"
+        );
         assert_eq!(state.procedures.unfinished().count(), 0, "{phase:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! Tests rolling restarts, which restart one server at a time while commits continue.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, node_view, primary, report, request, serving, standby, healthy_holder,
+    N1, N2, N3, at, coordinator_view, healthy_holder, node_view, primary, report, request, serving, standby,
 };
 use agent_core::cluster::{ClusterState, Command, FEATURE_LEVEL, RestartCommand, SwitchoverPhase, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide};
@@ -48,7 +48,9 @@ fn next_proposal(view: &CoordinatorView<'_>) -> Option<Command> {
 
 fn next_restart_command(view: &CoordinatorView<'_>) -> Option<RestartCommand> {
     match next_proposal(view)? {
-        Command::Restart { act: restart_command, .. } => Some(restart_command),
+        Command::Restart {
+            act: restart_command, ..
+        } => Some(restart_command),
         _ => None,
     }
 }
@@ -60,7 +62,10 @@ fn standbys_restart_first_without_blocking_commits() {
     let mut state = restart_requested(&[N1, N2, N3], false, None);
     let n3_disconnected = coordinator_view(N1, &state, reports(&[(N2, 300)]));
     // n3 is not streaming, so restarting it blocks no commits.
-    assert_eq!(next_restart_command(&n3_disconnected), Some(RestartCommand::Begin { node: N3 }));
+    assert_eq!(
+        next_restart_command(&n3_disconnected),
+        Some(RestartCommand::Begin { node: N3 })
+    );
     apply_restart(&mut state, RestartCommand::Begin { node: N3 });
     let mut node_reports = reports(&[(N2, 300)]);
     node_reports[2] = healthy_holder(N3, 1, standby(at(2, 300), false));
@@ -78,25 +83,37 @@ fn standbys_restart_first_without_blocking_commits() {
     node_reports[2] = healthy_holder(N3, 1, standby(at(2, 300), true));
     node_reports[2].restarted = restarted;
     let n3_restarted = coordinator_view(N1, &state, node_reports);
-    assert_eq!(next_restart_command(&n3_restarted), Some(RestartCommand::Done { node: N3 }));
+    assert_eq!(
+        next_restart_command(&n3_restarted),
+        Some(RestartCommand::Done { node: N3 })
+    );
 }
 
 #[test]
 fn the_primary_comes_last_and_another_node_takes_over() {
     let mut state = restart_requested(&[N1], false, None);
     let view = coordinator_view(N2, &state, reports(&BOTH));
-    assert_eq!(next_restart_command(&view), Some(RestartCommand::Begin { node: N1 }));
+    assert_eq!(
+        next_restart_command(&view),
+        Some(RestartCommand::Begin { node: N1 })
+    );
     apply_restart(&mut state, RestartCommand::Begin { node: N1 });
     assert_eq!(state.switchover, None);
     let view = coordinator_view(N2, &state, reports(&BOTH));
-    assert!(matches!(next_proposal(&view), Some(Command::StartSwitchover { .. })));
+    assert!(matches!(
+        next_proposal(&view),
+        Some(Command::StartSwitchover { .. })
+    ));
 }
 
 #[test]
 fn in_place_restart_switches_primary_to_itself() {
     let mut state = restart_requested(&[N1, N2, N3], true, None);
     let view = coordinator_view(N2, &state, reports(&BOTH));
-    assert_eq!(next_restart_command(&view), Some(RestartCommand::Begin { node: N1 }));
+    assert_eq!(
+        next_restart_command(&view),
+        Some(RestartCommand::Begin { node: N1 })
+    );
     apply_restart(&mut state, RestartCommand::Begin { node: N1 });
     let running = state.switchover.clone().expect("a switchover");
     assert_eq!((running.from, running.to), (N1, N1));
@@ -120,7 +137,8 @@ fn startup_failure_ends_the_restart() {
         held: Some("the server does not start with huge_pages = on".to_owned()),
         killed: false,
     });
-    let Some(RestartCommand::End { why }) = next_restart_command(&coordinator_view(N1, &state, node_reports)) else {
+    let Some(RestartCommand::End { why }) = next_restart_command(&coordinator_view(N1, &state, node_reports))
+    else {
         panic!("the restart did not end");
     };
     assert!(why.contains("huge_pages"), "{why}");
@@ -139,10 +157,16 @@ fn scheduled_restart_runs_only_in_its_window() {
     view.wall = WallTime(999_999);
     assert_eq!(next_restart_command(&view), None);
     view.wall = WallTime(1_000_000);
-    assert_eq!(next_restart_command(&view), Some(RestartCommand::Begin { node: N2 }));
+    assert_eq!(
+        next_restart_command(&view),
+        Some(RestartCommand::Begin { node: N2 })
+    );
     let mut silent = coordinator_view(N1, &state, reports(&BOTH)[..1].to_vec());
     silent.wall = WallTime(1_000_000 + 3_600_000);
-    assert!(matches!(next_restart_command(&silent), Some(RestartCommand::End { .. })));
+    assert!(matches!(
+        next_restart_command(&silent),
+        Some(RestartCommand::End { .. })
+    ));
 }
 
 #[test]
@@ -172,7 +196,11 @@ fn restart_schedule_applies_pending_restarts_once() {
         view.wall = WallTime(20_000 * DAY + minute * 60_000);
         next_proposal(&view)
     };
-    assert_eq!(proposal_at(&state, &node_reports, 121), None, "no restart is pending");
+    assert_eq!(
+        proposal_at(&state, &node_reports, 121),
+        None,
+        "no restart is pending"
+    );
     for report in &mut node_reports[..2] {
         let pg = report.pg.as_mut().expect("a server");
         pg.pending_restart = vec!["shared_buffers".to_owned()];
@@ -217,7 +245,10 @@ fn a_killed_server_fails_the_restart() {
         killed: true,
     });
     let restart_command = next_restart_command(&coordinator_view(N1, &state, node_reports));
-    assert!(matches!(restart_command, Some(RestartCommand::End { .. })), "{restart_command:?}");
+    assert!(
+        matches!(restart_command, Some(RestartCommand::End { .. })),
+        "{restart_command:?}"
+    );
 }
 
 #[test]
@@ -230,7 +261,10 @@ fn a_slow_restart_outlasts_its_time_window_unless_a_standby_is_lost() {
         node_reports[1] = healthy_holder(N2, 1, standby(at(2, 300), streams));
         let mut view = coordinator_view(N1, &state, node_reports);
         view.wall = WallTime(2_000_000);
-        assert_eq!(matches!(next_restart_command(&view), Some(RestartCommand::End { .. })), !streams);
+        assert_eq!(
+            matches!(next_restart_command(&view), Some(RestartCommand::End { .. })),
+            !streams
+        );
     }
 }
 
@@ -250,6 +284,10 @@ fn a_delayed_standby_is_back_before_it_streams() {
             held: None,
             killed: false,
         });
-        assert_eq!(next_restart_command(&coordinator_view(N1, &state, reports)), expected, "{delay}");
+        assert_eq!(
+            next_restart_command(&coordinator_view(N1, &state, reports)),
+            expected,
+            "{delay}"
+        );
     }
 }

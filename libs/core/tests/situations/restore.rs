@@ -1,7 +1,7 @@
 //! Tests in-place restores in the replicated state: which node may be promoted, and which data counts afterward.
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, nodes, report, request, round, rule, serving, standby, pledged_at,
+    N1, N2, N3, at, coordinator_view, nodes, pledged_at, report, request, round, rule, serving, standby,
 };
 use agent_core::cluster::{
     Applied, Cause, ClusterState, Command, EpochChange, InPlaceRestore, Rejected, Release, RestoreCommand,
@@ -23,7 +23,11 @@ pub fn target_lsn(lsn: u64) -> RestoreTarget {
     }
 }
 
-pub fn apply_restore(state: &mut ClusterState, request_id: Option<&str>, command: RestoreCommand) -> Result<Applied, Rejected> {
+pub fn apply_restore(
+    state: &mut ClusterState,
+    request_id: Option<&str>,
+    command: RestoreCommand,
+) -> Result<Applied, Rejected> {
     state.apply(&Command::Restore {
         request: request_id.map(request),
         act: Box::new(command),
@@ -146,7 +150,11 @@ fn restore_waits_for_majority_of_pledges() {
 
 #[test]
 fn restore_blocks_all_other_grants() {
-    let all = [(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))];
+    let all = [
+        (N1, pledged_at(2, 300)),
+        (N2, pledged_at(2, 300)),
+        (N3, pledged_at(2, 300)),
+    ];
     for phase in [
         RestorePhase::Stopping,
         RestorePhase::Restoring,
@@ -169,11 +177,15 @@ fn restore_blocks_all_other_grants() {
                 );
             }
         }
-        let committed = [(N1, pledged_at(2, 300)), (N2, pledged_at(2, 150))].map(|(node, release)| match node {
-            N2 => (node, release),
-            _ => (node, left_out(release)),
-        });
-        let open = promotion_gate::all_passed(&promotion_gate::check(&state, &grant(Cause::Restore, N2, &committed)));
+        let committed =
+            [(N1, pledged_at(2, 300)), (N2, pledged_at(2, 150))].map(|(node, release)| match node {
+                N2 => (node, release),
+                _ => (node, left_out(release)),
+            });
+        let open = promotion_gate::all_passed(&promotion_gate::check(
+            &state,
+            &grant(Cause::Restore, N2, &committed),
+        ));
         assert_eq!(open, phase == RestorePhase::Committing, "{phase:?}");
     }
 }
@@ -207,7 +219,10 @@ fn restore_grant_needs_inspected_position_and_release() {
     ];
     for (what, node, released) in cases {
         let change = grant(Cause::Restore, node, released);
-        assert!(!promotion_gate::all_passed(&promotion_gate::check(&state, &change)), "{what}");
+        assert!(
+            !promotion_gate::all_passed(&promotion_gate::check(&state, &change)),
+            "{what}"
+        );
     }
     let late = grant(
         Cause::Restore,
@@ -215,7 +230,12 @@ fn restore_grant_needs_inspected_position_and_release() {
         &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 150))],
     );
     let mut aborted = state.clone();
-    apply_restore(&mut aborted, Some("no"), RestoreCommand::Abort { why: String::new() }).expect("aborted");
+    apply_restore(
+        &mut aborted,
+        Some("no"),
+        RestoreCommand::Abort { why: String::new() },
+    )
+    .expect("aborted");
     assert!(
         !promotion_gate::all_passed(&promotion_gate::check(&aborted, &late)),
         "it was aborted meanwhile"
@@ -232,7 +252,12 @@ fn abort_keeps_epoch_rules_and_commits() {
         RestorePhase::Committing,
     ] {
         let mut state = restoring(phase);
-        apply_restore(&mut state, Some("no"), RestoreCommand::Abort { why: String::new() }).expect("aborted");
+        apply_restore(
+            &mut state,
+            Some("no"),
+            RestoreCommand::Abort { why: String::new() },
+        )
+        .expect("aborted");
         assert_eq!(
             (state.epoch, state.holder, &state.sync, state.restores.line),
             (before.epoch, before.holder, &before.sync, None),
@@ -259,8 +284,13 @@ fn only_restored_history_is_promoted_after_commit() {
     // n2 fails before its promotion. The others are ahead, but on the discarded history.
     let old = next(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     assert!(!promotion_gate::all_passed(&promotion_gate::check(&state, &old)));
-    let itself = next(N2, &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 150))]);
-    assert!(promotion_gate::all_passed(&promotion_gate::check(&state, &itself)));
+    let itself = next(
+        N2,
+        &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 150))],
+    );
+    assert!(promotion_gate::all_passed(&promotion_gate::check(
+        &state, &itself
+    )));
     let mut accepted = next(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     accepted.cause = Cause::ManualFailover;
     accepted.may_lose_bytes = Some(150);
@@ -291,7 +321,11 @@ fn coordinator_ignores_discarded_history() {
     });
     view.memory.round = Some(round(
         3,
-        &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 150)), (N3, pledged_at(2, 300))],
+        &[
+            (N1, pledged_at(2, 300)),
+            (N2, pledged_at(2, 150)),
+            (N3, pledged_at(2, 300)),
+        ],
     ));
     let change = granted(&view);
     assert_eq!(change.to, N2);
@@ -344,7 +378,11 @@ fn the_coordinator_ends_the_epoch_waits_and_grants() {
     );
     let decision = with(
         &committing,
-        Some(&[(N1, pledged_at(2, 310)), (N2, pledged_at(2, 150)), (N3, pledged_at(2, 300))]),
+        Some(&[
+            (N1, pledged_at(2, 310)),
+            (N2, pledged_at(2, 150)),
+            (N3, pledged_at(2, 300)),
+        ]),
     );
     assert_eq!(decision.rule, "grant-epoch", "{decision:?}");
 }
@@ -374,7 +412,8 @@ fn rejects_invalid_restore_requests() {
         at: WallTime(0),
     };
     state.apply(&remove).expect_err("it restores");
-    apply_restore(&mut state, Some("d"), RestoreCommand::Commit { round: 1 }).expect_err("nothing was reached");
+    apply_restore(&mut state, Some("d"), RestoreCommand::Commit { round: 1 })
+        .expect_err("nothing was reached");
 }
 
 /// Generates arbitrary restore commands, mostly for the restore that `restoring` starts.
@@ -431,12 +470,20 @@ fn restore_continues_to_later_target_from_same_backup() {
 #[test]
 fn abort_prefers_former_primary_briefly() {
     let mut state = restoring(RestorePhase::Inspecting);
-    apply_restore(&mut state, Some("no"), RestoreCommand::Abort { why: String::new() }).unwrap();
+    apply_restore(
+        &mut state,
+        Some("no"),
+        RestoreCommand::Abort { why: String::new() },
+    )
+    .unwrap();
     let granted = |own: Release, wall: u64| {
         let reports = [N1, N2, N3].map(|node| report(node, standby(at(2, 300), false)));
         let mut view = coordinator_view(N1, &state, reports.into());
         view.wall = WallTime(wall);
-        view.memory.round = Some(round(2, &[(N1, own), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]));
+        view.memory.round = Some(round(
+            2,
+            &[(N1, own), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
+        ));
         let mut actions = agent_core::decide::cluster::decide(&view).actions.into_iter();
         actions.find_map(|action| match action {
             ClusterAction::Propose(Command::ChangeEpoch(change)) => Some(change.to),

@@ -36,7 +36,8 @@ fn assert_decides(case: &str, view: &NodeView<'_>, rule: &str, action: &str) {
         .collect();
     assert_eq!(decision.rule, rule, "{case}: {decision:?}");
     assert!(
-        actions.first()
+        actions
+            .first()
             .map_or(action.is_empty(), |actions| actions.starts_with(action)
                 && !action.is_empty()),
         "{case}: {actions:?}"
@@ -237,11 +238,25 @@ fn step_forward_continues_and_step_back_restarts() {
         };
         apply_restore(&mut state, None, stale).expect_err("a report about the previous target");
         // After a further step before the last target was reached, the data's position is unknown.
-        apply_restore(&mut state, Some("again"), RestoreCommand::Step { target: target_lsn(170) }).expect("a step");
+        apply_restore(
+            &mut state,
+            Some("again"),
+            RestoreCommand::Step {
+                target: target_lsn(170),
+            },
+        )
+        .expect("a step");
         assert!(!running(&state).expect("it runs").continues_replay());
     }
     let mut state = restoring(RestorePhase::Inspecting);
-    apply_restore(&mut state, Some("step"), RestoreCommand::Step { target: target_lsn(160) }).expect("a step");
+    apply_restore(
+        &mut state,
+        Some("step"),
+        RestoreCommand::Step {
+            target: target_lsn(160),
+        },
+    )
+    .expect("a step");
     apply_restore(&mut state, Some("yes"), RestoreCommand::Commit { round: 1 })
         .expect_err("the inspected data has been replaced");
 }
@@ -249,7 +264,12 @@ fn step_forward_continues_and_step_back_restarts() {
 #[test]
 fn abort_reverts_data_before_anything_else() {
     let mut state = restoring(RestorePhase::Inspecting);
-    apply_restore(&mut state, Some("no"), RestoreCommand::Abort { why: String::new() }).expect("aborted");
+    apply_restore(
+        &mut state,
+        Some("no"),
+        RestoreCommand::Abort { why: String::new() },
+    )
+    .expect("aborted");
     let with = |me, pg| {
         let mut view = node_view(me, &state, pg);
         view.memory.restored = Some(data(1, true));

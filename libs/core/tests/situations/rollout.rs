@@ -2,8 +2,8 @@
 
 use crate::fixtures::{N1, N2, request, serving};
 use agent_core::cluster::{
-    Applied, ClusterState, Command, ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX, Rejected, RolloutCommand, RolloutPhase,
-    RolloutPlan, RolloutStep, StepClass, StepReport, SyncMode,
+    Applied, ClusterState, Command, ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX, Rejected, RolloutCommand,
+    RolloutPhase, RolloutPlan, RolloutStep, StepClass, StepReport, SyncMode,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::rollout::{RolloutAction, next_move};
@@ -97,7 +97,10 @@ fn steps_run_in_order() {
     let mut state = started(2);
     for number in 0..2 {
         assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(number));
-        assert_eq!(apply_rollout(&mut state, intend(number, E1, N1)), Ok(Applied::Done));
+        assert_eq!(
+            apply_rollout(&mut state, intend(number, E1, N1)),
+            Ok(Applied::Done)
+        );
         assert_eq!(next_on_primary(&state), RolloutAction::Execute(number));
         assert_eq!(apply_rollout(&mut state, done(number, E1)), Ok(Applied::Done));
     }
@@ -108,7 +111,10 @@ fn steps_run_in_order() {
         fingerprint: "f".to_owned(),
     };
     assert_eq!(apply_rollout(&mut state, finished), Ok(Applied::Done));
-    assert_eq!((phase(&state), next_on_primary(&state)), (RolloutPhase::Done, RolloutAction::Idle));
+    assert_eq!(
+        (phase(&state), next_on_primary(&state)),
+        (RolloutPhase::Done, RolloutAction::Idle)
+    );
 }
 
 #[test]
@@ -122,12 +128,24 @@ fn only_writable_lease_holder_executes_steps() {
 #[test]
 fn done_requires_intent_and_current_epoch() {
     let mut state = started(2);
-    assert_eq!(conflict_id(apply_rollout(&mut state, done(0, E1))), "rollout-overtaken");
-    assert_eq!(conflict_id(apply_rollout(&mut state, intend(1, E1, N1))), "rollout-overtaken");
+    assert_eq!(
+        conflict_id(apply_rollout(&mut state, done(0, E1))),
+        "rollout-overtaken"
+    );
+    assert_eq!(
+        conflict_id(apply_rollout(&mut state, intend(1, E1, N1))),
+        "rollout-overtaken"
+    );
     apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
     state.epoch = Epoch(2);
-    assert_eq!(conflict_id(apply_rollout(&mut state, done(0, E1))), "epoch-is-over");
-    assert_eq!(conflict_id(apply_rollout(&mut state, intend(0, E1, N1))), "epoch-is-over");
+    assert_eq!(
+        conflict_id(apply_rollout(&mut state, done(0, E1))),
+        "epoch-is-over"
+    );
+    assert_eq!(
+        conflict_id(apply_rollout(&mut state, intend(0, E1, N1))),
+        "epoch-is-over"
+    );
 }
 
 #[test]
@@ -148,7 +166,11 @@ fn failover_verifies_steps_and_restarts_current_one() {
     };
     let mut intact = state.clone();
     apply_rollout(&mut intact, verified(1)).expect("all there");
-    assert_eq!(next(&intact), RolloutAction::RecordIntent(1), "the intent is another node's");
+    assert_eq!(
+        next(&intact),
+        RolloutAction::RecordIntent(1),
+        "the intent is another node's"
+    );
     // A step that an asynchronous failover lost is executed again.
     apply_rollout(&mut state, verified(0)).expect("lost");
     assert_eq!(next(&state), RolloutAction::RecordIntent(0));
@@ -217,7 +239,10 @@ fn finished_rollout_reopens_if_failover_lost_it() {
     };
     apply_rollout(&mut state, verified).expect("lost");
     assert_eq!(phase(&state), RolloutPhase::Running);
-    assert_eq!(next_move(&state, N1, Some(Epoch(2))), RolloutAction::RecordIntent(0));
+    assert_eq!(
+        next_move(&state, N1, Some(Epoch(2))),
+        RolloutAction::RecordIntent(0)
+    );
 }
 
 #[test]
@@ -256,7 +281,10 @@ fn rejects_empty_or_oversized_plans() {
     large.steps[0].sql[0] = "x".repeat(ROLLOUT_BYTES_MAX);
     for plan in [plan(0), plan(ROLLOUT_STEPS_MAX + 1), large] {
         let mut fresh = state.clone();
-        assert_eq!(conflict_id(apply_rollout(&mut fresh, RolloutCommand::Start { plan })), "bad-rollout");
+        assert_eq!(
+            conflict_id(apply_rollout(&mut fresh, RolloutCommand::Start { plan })),
+            "bad-rollout"
+        );
     }
     apply_rollout(
         &mut state,
@@ -331,7 +359,10 @@ fn failed_step_is_retried_after_resume() {
         begun: false,
     };
     apply_rollout(&mut state, failed).expect("failed");
-    assert_eq!((phase(&state), next_on_primary(&state)), (RolloutPhase::Failed, RolloutAction::Idle));
+    assert_eq!(
+        (phase(&state), next_on_primary(&state)),
+        (RolloutPhase::Failed, RolloutAction::Idle)
+    );
     apply_rollout(&mut state, RolloutCommand::Resume { id: rollout() }).expect("resumed");
     assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(0));
 }
@@ -360,7 +391,10 @@ fn partially_applied_step_needs_cleanup() {
 
     apply_rollout(&mut state, failed(true)).expect("failed");
     assert_eq!(next_on_primary(&state), RolloutAction::Idle);
-    assert_eq!(conflict_id(apply_rollout(&mut state, abort(true))), "cannot-be-undone");
+    assert_eq!(
+        conflict_id(apply_rollout(&mut state, abort(true))),
+        "cannot-be-undone"
+    );
     let mut resumed = state.clone();
     apply_rollout(&mut resumed, RolloutCommand::Resume { id: rollout() }).expect("resumed");
     assert_eq!(next_on_primary(&resumed), RolloutAction::Execute(1));
@@ -387,7 +421,10 @@ fn pause_finishes_current_step_and_starts_none() {
     apply_rollout(&mut state, RolloutCommand::Pause { id: rollout() }).expect("paused");
     assert_eq!(next_on_primary(&state), RolloutAction::Idle);
     apply_rollout(&mut state, done(0, E1)).expect("it was under way");
-    assert_eq!((phase(&state), next_on_primary(&state)), (RolloutPhase::Paused, RolloutAction::Idle));
+    assert_eq!(
+        (phase(&state), next_on_primary(&state)),
+        (RolloutPhase::Paused, RolloutAction::Idle)
+    );
     apply_rollout(&mut state, RolloutCommand::Resume { id: rollout() }).expect("resumed");
     assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(1));
 }

@@ -2,7 +2,8 @@
 
 use agent_core::cluster::{CancelFilter, RolloutLimits};
 use agent_core::rollout::{
-    ServerLoad, SqlErrorClass, conflicting_modes, lock_timeout_ms, next_batch_size, retry_delay_ms, throttle_reason, classify_sqlstate,
+    ServerLoad, SqlErrorClass, classify_sqlstate, conflicting_modes, lock_timeout_ms, next_batch_size,
+    retry_delay_ms, throttle_reason,
 };
 
 #[test]
@@ -131,7 +132,11 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
         lag_ms: 60_000,
         ..ServerLoad::default()
     };
-    assert_eq!(throttle_reason(&idle, &limits), None, "nothing was written for a minute");
+    assert_eq!(
+        throttle_reason(&idle, &limits),
+        None,
+        "nothing was written for a minute"
+    );
     let small = ServerLoad {
         live_rows: 1_000,
         dead_rows: 90_000,
@@ -145,8 +150,16 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
         "a small table, and a fifth of a small volume"
     );
     assert_eq!(next_batch_size(1000, 500, 0, &limits), 1000);
-    assert_eq!(next_batch_size(1000, 1, 0, &limits), 2000, "at most twice as many");
-    assert_eq!(next_batch_size(1000, 60_000, 0, &limits), 250, "at least a quarter");
+    assert_eq!(
+        next_batch_size(1000, 1, 0, &limits),
+        2000,
+        "at most twice as many"
+    );
+    assert_eq!(
+        next_batch_size(1000, 60_000, 0, &limits),
+        250,
+        "at least a quarter"
+    );
     assert_eq!(next_batch_size(10, 60_000, 0, &limits), 10);
     assert_eq!(
         next_batch_size(10, 900, 850, &limits),

@@ -1,10 +1,10 @@
 //! Tests scheduled jobs: when they are due, which node runs them, and that none runs twice.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, at, coordinator_view, primary, report, request, serving, standby, healthy_holder,
+    N1, N2, N3, NOW, at, coordinator_view, healthy_holder, primary, report, request, serving, standby,
 };
 use agent_core::cluster::{
-    Applied, ClusterState, Command, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, Rejected, Settings,
+    Applied, ClusterState, Command, JobCommand, JobKind, JobOutcome, JobRecord, JobRun, Rejected, Settings,
     SyncMode,
 };
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, decide, is_reported};
@@ -46,7 +46,11 @@ fn archiving(mut report: NodeReport) -> NodeReport {
 
 fn reports() -> Vec<NodeReport> {
     vec![
-        archiving(healthy_holder(N1, 1, primary(at(2, 900), 100, 1, &[(N2, 900), (N3, 900)]))),
+        archiving(healthy_holder(
+            N1,
+            1,
+            primary(at(2, 900), 100, 1, &[(N2, 900), (N3, 900)]),
+        )),
         archiving(report(N2, standby(at(2, 900), true))),
         archiving(report(N3, standby(at(2, 850), true))),
     ]
@@ -297,7 +301,10 @@ fn backup_uses_primary_only_if_allowed() {
         settings.backup_lag_bytes = 100;
         assert!(settings.assign("backup_from", "any").is_ok());
     });
-    assert_eq!(claim(&view_at(&any_node, bad(N1, "behind"), after(MINUTE))).node, N1);
+    assert_eq!(
+        claim(&view_at(&any_node, bad(N1, "behind"), after(MINUTE))).node,
+        N1
+    );
 }
 
 #[test]
@@ -347,7 +354,10 @@ fn restarted_agent_no_longer_counts_as_running_job() {
     let job = claim(&view_at(&state, reports(), after(MINUTE)));
     let mut running_report = archiving(report(N2, standby(at(2, 900), true)));
     assert!(!is_reported(&job, None));
-    assert!(!is_reported(&job, Some(&running_report)), "the report does not list the job");
+    assert!(
+        !is_reported(&job, Some(&running_report)),
+        "the report does not list the job"
+    );
     running_report.archive = Some(ArchiveReport {
         duties: vec![job.id.clone()],
         ..ArchiveReport::default()
@@ -414,7 +424,10 @@ fn waiting_backup_does_not_block_other_jobs() {
     for report in behind.iter_mut().filter(|report| report.node != N1) {
         *report = archiving(crate::fixtures::report(report.node, standby(at(2, 1), true)));
     }
-    assert_eq!(claim(&view_at(&state, behind, after(MINUTE))).kind, JobKind::Expire);
+    assert_eq!(
+        claim(&view_at(&state, behind, after(MINUTE))).kind,
+        JobKind::Expire
+    );
 }
 
 #[test]
@@ -443,7 +456,11 @@ fn requested_job_retries_until_it_succeeds() {
         at,
     };
     assert_eq!(apply(&mut state, job_request(after(0))), Ok(Applied::Done));
-    assert_eq!(apply(&mut state, job_request(after(1))), Ok(Applied::Unchanged), "once");
+    assert_eq!(
+        apply(&mut state, job_request(after(1))),
+        Ok(Applied::Unchanged),
+        "once"
+    );
     let mut wall = after(MINUTE);
     for attempt in 1..=8 {
         let job = claim(&view_at(&state, reports(), wall));

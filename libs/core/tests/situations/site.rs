@@ -1,12 +1,12 @@
 //! Tests standby clusters, which follow a source cluster.
 
 use crate::fixtures::*;
-use agent_core::cluster::{ClusterState, Command, SourceSite, SiteCommand, SyncMode};
+use agent_core::cluster::{ClusterState, Command, SiteCommand, SourceSite, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
 use agent_core::decide::node::{NodeAction, decide};
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis};
 use agent_core::pg::ControlState;
+use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
 use agent_core::time::WallTime;
 use agent_core::view::Server;
 use std::collections::BTreeMap;

@@ -1,11 +1,12 @@
 //! Tests STONITH, manual fencing and watchdog requirements.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, coordinator_view, down, node_view, nodes, primary, report, request, round, rule,
-    serving, standby, pledged_at,
+    N1, N2, N3, NOW, coordinator_view, down, node_view, nodes, pledged_at, primary, report, request, round,
+    rule, serving, standby,
 };
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, EpochChange, Release, StonithMode, StonithProof, SyncMode, promotion_gate,
+    Applied, Cause, ClusterState, Command, EpochChange, Release, StonithMode, StonithProof, SyncMode,
+    promotion_gate,
 };
 use agent_core::decide::cluster::{ClusterAction, CoordinatorView, StonithProgress, decide};
 use agent_core::decide::node::{self, NodeAction};
@@ -74,7 +75,9 @@ fn receipt(epoch: u64, node: NodeId) -> FenceReceipt {
 }
 
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
-    let gates = promotion_gate::check(state, change).into_iter().filter(|gate| !gate.open);
+    let gates = promotion_gate::check(state, change)
+        .into_iter()
+        .filter(|gate| !gate.open);
     gates
         .inspect(|gate| {
             assert!(
@@ -96,7 +99,10 @@ fn lease_expiry_suffices_unless_stonith_is_required() {
         state.settings.stonith = mode;
         assert_eq!(blocked_checks(&state, &to_n2()), NONE, "{mode:?}");
     }
-    assert_eq!(blocked_checks(&stonith_required(), &to_n2()), ["old-holder-is-off"]);
+    assert_eq!(
+        blocked_checks(&stonith_required(), &to_n2()),
+        ["old-holder-is-off"]
+    );
 }
 
 #[test]
@@ -147,7 +153,11 @@ fn holders_receipt_or_pledge_replaces_proof() {
     assert_eq!(blocked_checks(&state, &with_receipt), NONE, "its receipt");
     for other in [receipt(0, N1), receipt(1, N3)] {
         with_receipt.receipt = Some(other);
-        assert_eq!(blocked_checks(&state, &with_receipt), ["old-holder-is-off"], "{other:?}");
+        assert_eq!(
+            blocked_checks(&state, &with_receipt),
+            ["old-holder-is-off"],
+            "{other:?}"
+        );
     }
     let pledged = change(N2, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
     assert_eq!(
@@ -157,7 +167,11 @@ fn holders_receipt_or_pledge_replaces_proof() {
     );
     let voter_only = change(
         N2,
-        &[(N1, Release::at(None)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
+        &[
+            (N1, Release::at(None)),
+            (N2, pledged_at(2, 300)),
+            (N3, pledged_at(2, 300)),
+        ],
     );
     assert_eq!(
         blocked_checks(&state, &voter_only),
@@ -171,7 +185,10 @@ fn manual_failover_also_requires_proof() {
     let mut manual = to_n2();
     manual.cause = Cause::ManualFailover;
     manual.may_lose_bytes = Some(100);
-    assert_eq!(blocked_checks(&stonith_required(), &manual), ["old-holder-is-off"]);
+    assert_eq!(
+        blocked_checks(&stonith_required(), &manual),
+        ["old-holder-is-off"]
+    );
 }
 
 fn lost_holder(state: &ClusterState) -> CoordinatorView<'_> {

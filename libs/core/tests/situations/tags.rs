@@ -1,8 +1,8 @@
 //! Tests node tags (failover priority, synchronous membership, cascading replication) and timed pauses.
 
 use crate::fixtures::{
-    N1, N2, N3, SYSTEM, at, coordinator_view, down, bootstrapped, node_view, primary, report, request, round,
-    serving, standby, pledged_at, healthy_holder,
+    N1, N2, N3, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, node_view, pledged_at,
+    primary, report, request, round, serving, standby,
 };
 use agent_core::cluster::{
     ClusterState, Command, FEATURE_LEVEL, Release, SyncMode, SyncSite, check_switchover_target,

@@ -1,8 +1,8 @@
 //! Tests decisions about servers that are running but unhealthy.
 
 use crate::fixtures::{
-    N1, N2, N3, NOW, at, configured, coordinator_view, down, node_view, observed, primary, report, round,
-    serving, standby, pledged_at,
+    N1, N2, N3, NOW, at, configured, coordinator_view, down, node_view, observed, pledged_at, primary,
+    report, round, serving, standby,
 };
 use agent_core::cluster::{ClusterState, Command, Pause, Release, Switchover, SwitchoverPhase, SyncMode};
 use agent_core::decide::Decision;
@@ -10,9 +10,9 @@ use agent_core::decide::cluster::{self, ClusterAction};
 use agent_core::decide::node::{Conf, NodeAction, NodeView, decide, fence_if_unhealthy};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::ControlState;
+use agent_core::probe_results::{Connections, Disk, ProbeResults, ProbeStatus};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{FenceReceipt, NodeReport, Server};
-use agent_core::probe_results::{Connections, Disk, ProbeStatus, ProbeResults};
 
 const GIB: u64 = 1 << 30;
 
@@ -219,7 +219,11 @@ fn hung_primary_is_kept_during_operator_actions() {
         since: WallTime(0),
         until: None,
     });
-    assert_only_reported(&primary_view(&paused, hung(60_000)), "server-works", &["pgctl resume"]);
+    assert_only_reported(
+        &primary_view(&paused, hung(60_000)),
+        "server-works",
+        &["pgctl resume"],
+    );
     let mut maintained = serving(SyncMode::Quorum);
     maintained.maintenance.insert(N1);
     assert_only_reported(
@@ -382,14 +386,22 @@ fn disk_full_switchover_is_rate_limited_and_pausable() {
     requested
         .requests
         .push_back((request(NOW.0), Ok(agent_core::cluster::Applied::Done)));
-    assert_only_reported(&primary_view(&requested, full()), "disk-has-room", &["\"n2\" takes over"]);
+    assert_only_reported(
+        &primary_view(&requested, full()),
+        "disk-has-room",
+        &["\"n2\" takes over"],
+    );
     let mut paused = serving(SyncMode::Quorum);
     paused.pause = Some(Pause {
         reason: "a test".to_owned(),
         since: WallTime(0),
         until: None,
     });
-    assert_only_reported(&primary_view(&paused, full()), "disk-has-room", &["Free disk space"]);
+    assert_only_reported(
+        &primary_view(&paused, full()),
+        "disk-has-room",
+        &["Free disk space"],
+    );
 }
 
 #[test]
@@ -507,7 +519,11 @@ fn granted_to(released: &[(NodeId, Release)], probes: [ProbeResults; 3]) -> (Nod
 
 #[test]
 fn failover_avoids_unhealthy_nodes() {
-    let all = [(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))];
+    let all = [
+        (N1, pledged_at(2, 300)),
+        (N2, pledged_at(2, 300)),
+        (N3, pledged_at(2, 300)),
+    ];
     let healthy = ProbeResults::default;
     assert_eq!(granted_to(&all, [healthy(), healthy(), healthy()]).0, N2);
     assert_eq!(granted_to(&all, [healthy(), full(), healthy()]), (N3, 1));
@@ -521,7 +537,11 @@ fn failover_avoids_unhealthy_nodes() {
 
 #[test]
 fn full_primary_stays_if_all_disks_are_full() {
-    let all = [(N1, pledged_at(2, 301)), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))];
+    let all = [
+        (N1, pledged_at(2, 301)),
+        (N2, pledged_at(2, 300)),
+        (N3, pledged_at(2, 300)),
+    ];
     assert_eq!(granted_to(&all, [full(), full(), full()]).0, N1);
     assert_eq!(granted_to(&all, [full(), full(), ProbeResults::default()]).0, N3);
 }

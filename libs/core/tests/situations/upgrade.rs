@@ -3,8 +3,8 @@
 
 use crate::fixtures::{request, serving};
 use agent_core::cluster::{
-    ClientAdmission, ClusterState, Command, SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeRequest,
-    UpgradePhase,
+    ClientAdmission, ClusterState, Command, SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradePhase,
+    UpgradeRequest,
 };
 use agent_core::time::WallTime;
 use proptest::prelude::*;

@@ -3,8 +3,8 @@
 
 use crate::fixtures::{N2, N3, request, serving};
 use agent_core::cluster::{
-    CredentialChange, ClusterState, Command, FEATURE_LEVEL, Predecessor, StonithMode, SyncMode, UpgradeCommand,
-    UpgradeOptions, UpgradeRequest, UpgradePhase, UpgradeUpdate,
+    ClusterState, Command, CredentialChange, FEATURE_LEVEL, Predecessor, StonithMode, SyncMode,
+    UpgradeCommand, UpgradeOptions, UpgradePhase, UpgradeRequest, UpgradeUpdate,
 };
 use agent_core::time::WallTime;
 

@@ -65,7 +65,11 @@ impl Environment {
     }
 
     /// Creates an environment from explicit values.
-    pub fn new(variables: impl IntoIterator<Item = (String, String)>, user: &str, home: &Path) -> Environment {
+    pub fn new(
+        variables: impl IntoIterator<Item = (String, String)>,
+        user: &str,
+        home: &Path,
+    ) -> Environment {
         Environment {
             variables: variables.into_iter().collect(),
             user: Some(user.to_owned()),
@@ -93,7 +97,10 @@ impl Environment {
 ///
 /// # Errors
 /// The named service is missing or invalid.
-pub fn effective_options(given: &Options, environment: &Environment) -> Result<Vec<EffectiveOption>, ConninfoError> {
+pub fn effective_options(
+    given: &Options,
+    environment: &Environment,
+) -> Result<Vec<EffectiveOption>, ConninfoError> {
     let mut options = given.clone();
     let service = given.get("service").or_else(|| environment.variable("PGSERVICE"));
     let mut service_file = None;
@@ -206,7 +213,8 @@ mod tests {
     fn system_roots_default_to_verify_full() {
         let nowhere = environment(&[], Path::new("/nowhere"));
         let mode = |text: &str| {
-            let found = effective_options(&Options::parse(text).expect("valid"), &nowhere).expect("valid options");
+            let found =
+                effective_options(&Options::parse(text).expect("valid"), &nowhere).expect("valid options");
             lookup(&found, "sslmode").map(|(value, _)| value.to_owned())
         };
         assert_eq!(mode("sslrootcert=system").as_deref(), Some("verify-full"));
@@ -225,7 +233,9 @@ mod tests {
         let given = Options::parse("service=app").expect("valid");
         let refused = |text: &str| {
             std::fs::write(&file, text).expect("writable");
-            effective_options(&given, &environment).expect_err("refused").to_string()
+            effective_options(&given, &environment)
+                .expect_err("refused")
+                .to_string()
         };
         for (text, expected) in [
             ("[app]\nhost\n", "syntax error in service file"),
@@ -238,7 +248,9 @@ mod tests {
             assert!(why.contains(expected), "{text:?}: {why}");
         }
         std::fs::remove_file(&file).expect("removed");
-        let why = effective_options(&given, &environment).expect_err("refused").to_string();
+        let why = effective_options(&given, &environment)
+            .expect_err("refused")
+            .to_string();
         assert!(why.contains("not found"), "{why}");
     }
 }

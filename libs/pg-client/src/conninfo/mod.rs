@@ -4,21 +4,21 @@
 //! Invariant: a string yields the same options as in libpq, and is rejected if libpq rejects it. `tests/libpq.rs`
 //! compares the two.
 
-mod validate;
 mod defaults;
 mod error;
 mod hosts;
+mod key_value;
 mod keywords;
 mod options;
 mod password;
 mod service;
 mod uri;
-mod key_value;
+mod validate;
 
-pub use validate::{check, value};
-pub use defaults::{Environment, EffectiveOption, Origin, effective_options};
+pub use defaults::{EffectiveOption, Environment, Origin, effective_options};
 pub use error::ConninfoError;
 pub use hosts::{Host, HostLocation, hosts};
 pub use keywords::{Keyword, keyword};
 pub use options::Options;
 pub use password::password;
+pub use validate::{check, value};

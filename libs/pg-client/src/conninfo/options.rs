@@ -2,7 +2,7 @@
 
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::keywords::{KEYWORDS, Keyword, keyword};
-use crate::conninfo::{uri, key_value};
+use crate::conninfo::{key_value, uri};
 use std::collections::BTreeMap;
 
 /// The options of a connection string, without any defaults.

@@ -2,8 +2,8 @@
 
 use crate::conninfo::defaults::Environment;
 use crate::conninfo::error::ConninfoError;
-use crate::conninfo::keywords::{Keyword, keyword};
 use crate::conninfo::key_value::is_blank;
+use crate::conninfo::keywords::{Keyword, keyword};
 use std::path::{Path, PathBuf};
 
 /// A line and its terminator must fit into libpq's buffer of 1,024 bytes.

@@ -86,7 +86,10 @@ mod tests {
         for length in 0..=certificate.len() {
             assert_eq!(server_end_point_hash(&certificate[..length]), None);
         }
-        assert_eq!(server_end_point_hash(&[0x30, 0x89, 1, 2, 3, 4, 5, 6, 7, 8, 9]), None);
+        assert_eq!(
+            server_end_point_hash(&[0x30, 0x89, 1, 2, 3, 4, 5, 6, 7, 8, 9]),
+            None
+        );
         assert_eq!(server_end_point_hash(&[0xff; 40]), None);
     }
 }

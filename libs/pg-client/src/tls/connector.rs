@@ -1,7 +1,7 @@
 //! The TLS handshake.
 
 use crate::tls::verifier::Verifier;
-use crate::tls::{Verification, TlsError, channel_binding, x509};
+use crate::tls::{TlsError, Verification, channel_binding, x509};
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
@@ -137,7 +137,8 @@ impl Tls {
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let handshake = Handshake {
-            end_point: certificate.and_then(|certificate| channel_binding::server_end_point_hash(certificate)),
+            end_point: certificate
+                .and_then(|certificate| channel_binding::server_end_point_hash(certificate)),
             sent_certificate: client_cert.sent.load(Ordering::SeqCst),
         };
         Ok((stream, handshake))

@@ -1,7 +1,7 @@
 //! The TLS options of a connection string, and libpq's default locations for the files that they omit.
 
 use crate::tls::connector::{ClientIdentity, TlsParams};
-use crate::tls::{Verification, Tls};
+use crate::tls::{Tls, Verification};
 use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::pem::PemObject;
@@ -273,7 +273,11 @@ mod tests {
         assert!(why.contains(".postgresql/root.crt"), "{why}");
         let root = home.path().join(".postgresql/root.crt");
         fs::write(&root, "nothing of use").expect("written");
-        let why = files.tls("require").err().expect("require must read an existing root certificate").to_string();
+        let why = files
+            .tls("require")
+            .err()
+            .expect("require must read an existing root certificate")
+            .to_string();
         assert!(why.contains("root.crt"), "{why}");
         fs::write(&root, ca_certificate()).expect("written");
         assert!(files.tls("verify-full").is_ok());

@@ -83,11 +83,7 @@ async fn rejects_revoked_server_certificate() {
         sslcrl: text(&list),
         ..TlsOptions::default()
     };
-    assert_eq!(
-        handshake(&options).await,
-        Ok(()),
-        "a missing list is ignored"
-    );
+    assert_eq!(handshake(&options).await, Ok(()), "a missing list is ignored");
     for (revoked, until, why) in [
         (SERIAL + 1, 2200, None),
         (SERIAL, 2200, Some("Revoked")),

@@ -142,7 +142,8 @@ fn compare(text: &str) -> Result<(), TestCaseError> {
     let ours: Parsed = ours
         .map(|options| {
             let pairs = options.iter();
-            pairs.map(|(keyword, value)| (keyword.name.to_owned(), value.as_bytes().to_vec()))
+            pairs
+                .map(|(keyword, value)| (keyword.name.to_owned(), value.as_bytes().to_vec()))
                 .collect()
         })
         .map_err(|error| error.to_string());
@@ -323,7 +324,8 @@ fn validates_option_values_like_libpq() {
         "connect_timeout=99999999999",
     ] {
         let text = format!("host=/nowhere {text}");
-        let options = effective_options(&Options::parse(&text).expect("valid"), &environment).expect("valid options");
+        let options =
+            effective_options(&Options::parse(&text).expect("valid"), &environment).expect("valid options");
         let ours = check(&options).err().map(|error| error.to_string());
         let theirs = libpq_validation_error(libpq, &text);
         if text.ends_with("sslmode=''") {

@@ -1,10 +1,10 @@
 //! The metadata of base backups: its format, how to list it, and the WAL and parent backups that a backup needs.
 
 use crate::error::Error;
-use crate::wal::inventory::{WalGap, Inventory, SegmentRange};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::tablespaces::Tablespace;
+use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,10 @@ pub(crate) fn combined_hash(parts: &[Part]) -> String {
 /// # Errors
 /// Fails if the listing fails or any metadata is damaged, because a caller that deletes or builds on backups must see
 /// all of them.
-pub async fn backups(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<BackupMetadata>, Error> {
+pub async fn backups(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<BackupMetadata>, Error> {
     let (found, mut damaged) = readable_backups(repository, incarnation).await?;
     match damaged.pop() {
         Some(error) => Err(error),
@@ -201,12 +204,17 @@ impl BackupMetadata {
     #[must_use]
     pub fn required_wal(&self, inventory: &Inventory) -> Vec<SegmentRange> {
         let own = self.required_wal_along(inventory, self.timeline);
-        let is_archived = |spans: &Vec<SegmentRange>| spans.iter().all(|span| inventory.missing_ranges(*span).is_empty());
+        let is_archived = |spans: &Vec<SegmentRange>| {
+            spans
+                .iter()
+                .all(|span| inventory.missing_ranges(*span).is_empty())
+        };
         if is_archived(&own) {
             return own;
         }
         let later = inventory.histories.keys().copied();
-        let later = later.filter(|timeline| *timeline != self.timeline && self.can_reach(inventory, *timeline));
+        let later =
+            later.filter(|timeline| *timeline != self.timeline && self.can_reach(inventory, *timeline));
         let mut found = later.map(|timeline| self.required_wal_along(inventory, timeline));
         found
             .find(|spans| !spans.is_empty() && is_archived(spans))
@@ -272,7 +280,9 @@ pub fn chain<'a>(backups: &'a [BackupMetadata], id: &str) -> Option<Vec<&'a Back
 /// Returns the backups that can be restored now: their required WAL is archived, and all their ancestors exist.
 #[must_use]
 pub fn complete_backups<'a>(backups: &'a [BackupMetadata], inventory: &Inventory) -> Vec<&'a BackupMetadata> {
-    let is_complete = |entry: &&BackupMetadata| entry.missing_wal(inventory).is_empty() && chain(backups, &entry.id).is_some();
+    let is_complete = |entry: &&BackupMetadata| {
+        entry.missing_wal(inventory).is_empty() && chain(backups, &entry.id).is_some()
+    };
     backups.iter().filter(is_complete).collect()
 }
 
@@ -354,7 +364,10 @@ pub(crate) mod tests {
             assert!(backup.can_reach(&inventory, TimelineId(1)));
         }
         let later = entry("b", 2, 5 * MIB + 10, 6 * MIB, 0);
-        assert!(!later.can_reach(&inventory, TimelineId(1)), "an earlier timeline is unreachable");
+        assert!(
+            !later.can_reach(&inventory, TimelineId(1)),
+            "an earlier timeline is unreachable"
+        );
     }
 
     #[test]
@@ -397,7 +410,9 @@ pub(crate) mod tests {
         assert_eq!(gap_count(7 * MIB), 1, "far more");
         let incomplete = inventory_with(&[(2, 5..=5)], &[(2, history)]);
         assert_eq!(
-            entry("b", 1, 4 * MIB + 40, 5 * MIB + 1, 0).missing_wal(&incomplete).len(),
+            entry("b", 1, 4 * MIB + 40, 5 * MIB + 1, 0)
+                .missing_wal(&incomplete)
+                .len(),
             1,
             "segment 4 is missing"
         );
@@ -411,6 +426,11 @@ pub(crate) mod tests {
             backup.missing_wal(&inventory_with(&[(1, 4..=4), (2, 5..=5)], &[(2, history)])),
             []
         );
-        assert_eq!(backup.missing_wal(&inventory_with(&[(2, 5..=5)], &[(2, history)])).len(), 1);
+        assert_eq!(
+            backup
+                .missing_wal(&inventory_with(&[(2, 5..=5)], &[(2, history)]))
+                .len(),
+            1
+        );
     }
 }

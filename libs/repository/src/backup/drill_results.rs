@@ -1,14 +1,19 @@
 //! Stores the results of restore drills in the repository, with the backups that they tested.
 
-use crate::format::envelope::Kind;
 use crate::error::Error;
+use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use std::collections::BTreeMap;
 
 impl Repository {
     /// Stores the JSON result of drill `id`.
-    pub async fn put_drill_result(&self, incarnation: &IncarnationKey, id: &str, json: Vec<u8>) -> Result<(), Error> {
+    pub async fn put_drill_result(
+        &self,
+        incarnation: &IncarnationKey,
+        id: &str,
+        json: Vec<u8>,
+    ) -> Result<(), Error> {
         let writer = self.with_new_data_key(incarnation, id).await?;
         writer
             .create(incarnation.drill(id), Kind::Evidence, id, BTreeMap::new(), json)

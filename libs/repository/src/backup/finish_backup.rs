@@ -3,8 +3,8 @@
 //! All content is in every repository before the first metadata is written, so only the metadata needs copying.
 
 use crate::backup::backup_metadata::{BackupMetadata, backups};
-use crate::format::envelope::Kind;
 use crate::error::Error;
+use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use futures::StreamExt;
@@ -41,10 +41,17 @@ pub async fn finish_backup(
     Ok(None)
 }
 
-async fn finish_everywhere(repositories: &[Repository], incarnation: &IncarnationKey, entry: &BackupMetadata) -> Result<bool, Error> {
+async fn finish_everywhere(
+    repositories: &[Repository],
+    incarnation: &IncarnationKey,
+    entry: &BackupMetadata,
+) -> Result<bool, Error> {
     let mut without_metadata = Vec::new();
     for repository in repositories {
-        match repository.read_json::<BackupMetadata>(&incarnation.backup(&entry.id)).await {
+        match repository
+            .read_json::<BackupMetadata>(&incarnation.backup(&entry.id))
+            .await
+        {
             Ok(stored) if stored == *entry => {}
             Ok(_) => return Ok(false),
             Err(error) if error.is_missing() => {
@@ -67,20 +74,30 @@ async fn finish_everywhere(repositories: &[Repository], incarnation: &Incarnatio
 
 /// Writes the metadata of a backup whose content is already stored. If the content is being deleted concurrently,
 /// removes the metadata again and returns `false`.
-pub(crate) async fn publish_metadata(writer: &Repository, incarnation: &IncarnationKey, entry: &BackupMetadata) -> Result<bool, Error> {
+pub(crate) async fn publish_metadata(
+    writer: &Repository,
+    incarnation: &IncarnationKey,
+    entry: &BackupMetadata,
+) -> Result<bool, Error> {
     let key = incarnation.backup(&entry.id);
     writer
         .create_json(key.clone(), Kind::Backup, &entry.id, entry)
         .await?;
     // Retention creates its marker before it checks for the metadata, so at least one of the two sees the other.
-    if writer.exists(&incarnation.deletion_marker(&entry.id)).await? || !has_content(writer, incarnation, entry).await? {
+    if writer.exists(&incarnation.deletion_marker(&entry.id)).await?
+        || !has_content(writer, incarnation, entry).await?
+    {
         writer.delete(&key).await?;
         return Ok(false);
     }
     Ok(true)
 }
 
-async fn has_content(repository: &Repository, incarnation: &IncarnationKey, entry: &BackupMetadata) -> Result<bool, Error> {
+async fn has_content(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    entry: &BackupMetadata,
+) -> Result<bool, Error> {
     if repository.exists(&incarnation.deletion_marker(&entry.id)).await?
         || !repository.exists(&incarnation.manifest(&entry.id)).await?
     {

@@ -117,7 +117,9 @@ impl IncrementalFile {
     }
 
     fn write(&mut self, mut piece: &[u8]) -> Result<(), String> {
-        let Some(state) = &mut self.state else { return Ok(()) };
+        let Some(state) = &mut self.state else {
+            return Ok(());
+        };
         while !piece.is_empty() {
             let index = usize::try_from(state.written_bytes / PAGE_BYTES).unwrap_or(usize::MAX);
             let page = state
@@ -180,7 +182,8 @@ fn read_u32(bytes: &[u8], index: usize) -> u32 {
 
 /// Checks that the restored `backup_label` belongs to an incremental backup based on `parent`.
 pub(crate) fn check_parent(data_dir: &Path, parent: &BackupMetadata) -> Result<(), String> {
-    let label = os_account::read_to_string(data_dir.join(LABEL)).map_err(|error| format!("{LABEL}: {error}"))?;
+    let label =
+        os_account::read_to_string(data_dir.join(LABEL)).map_err(|error| format!("{LABEL}: {error}"))?;
     let from = label
         .lines()
         .find_map(|line| line.strip_prefix("INCREMENTAL FROM LSN: "))
@@ -240,7 +243,8 @@ pub(crate) fn convert_to_full(into: &Path, changed: &BTreeSet<String>) -> Result
         let Some(listed) = &file.path else { continue };
         let name = target_path(listed).unwrap_or_else(|| listed.clone());
         if changed.contains(&name) || name == LABEL {
-            let (bytes, sum) = size_and_checksum(&into.join(&name)).map_err(|error| format!("{name}: {error}"))?;
+            let (bytes, sum) =
+                size_and_checksum(&into.join(&name)).map_err(|error| format!("{name}: {error}"))?;
             (file.path, file.bytes) = (Some(name), bytes);
             (file.algorithm, file.checksum) = (Some("CRC32C".to_owned()), Some(sum));
         }
@@ -418,7 +422,10 @@ mod tests {
         ] {
             assert!(applied(&[1, 2, 3], &bytes, 4096).is_err(), "{case}");
         }
-        assert_eq!(target_path("base/5/INCREMENTAL.1259"), Some("base/5/1259".to_owned()));
+        assert_eq!(
+            target_path("base/5/INCREMENTAL.1259"),
+            Some("base/5/1259".to_owned())
+        );
         assert_eq!(target_path("base/5/1259"), None);
         assert_eq!(target_path("INCREMENTAL.x"), None);
     }

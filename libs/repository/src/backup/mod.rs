@@ -12,25 +12,25 @@ pub(super) mod tar;
 pub(super) mod unreliable;
 pub(super) mod uploads;
 
-use crate::backup::blocks::{BlockMap, InterruptedBackup, MANIFEST, Mode, Splitter};
-use crate::backup::backup_metadata::{BlockIndexInfo, BackupMetadata, combined_hash};
-use crate::backup::control_file::ControlCheck;
-use crate::format::envelope::{CONTENT_MAX, Kind, hash};
 use crate::error::Error;
+use crate::format::envelope::{CONTENT_MAX, Kind, hash};
 use crate::format::layout::IncarnationKey;
-use crate::restore::delta_restore::CONTROL_FILE;
 use crate::repository::Repository;
-use crate::store::WRITE_MAX;
+use crate::restore::delta_restore::CONTROL_FILE;
 use crate::restore::tablespaces;
-use crate::backup::tar::{Entry, EntryKind, Visitor, TarParser};
-use crate::backup::uploads::{UploadTargets, Uploads, retry_during_outage};
+use crate::store::WRITE_MAX;
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use agent_core::units::Size;
+use backup_metadata::{BackupMetadata, BlockIndexInfo, combined_hash};
+use blocks::{BlockMap, InterruptedBackup, MANIFEST, Mode, Splitter};
+use control_file::ControlCheck;
 use futures::future::OptionFuture;
 use serde::Deserialize;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tar::{Entry, EntryKind, TarParser, Visitor};
+use uploads::{UploadTargets, Uploads, retry_during_outage};
 
 /// The metadata of a backup that is known before its first byte is received.
 #[derive(Debug, Clone)]
@@ -130,7 +130,11 @@ impl BackupWriter {
         };
         let mut encrypting = Vec::new();
         for repository in repositories {
-            encrypting.push(repository.with_new_data_key(&identity.incarnation, &identity.id).await?);
+            encrypting.push(
+                repository
+                    .with_new_data_key(&identity.incarnation, &identity.id)
+                    .await?,
+            );
         }
         let (parts, stored_bytes) = reuse
             .interrupted
@@ -199,7 +203,9 @@ impl BackupWriter {
     async fn upload_finished_parts(&mut self) -> Result<(), Error> {
         let splitter = &mut self.visitors.splitter;
         while let Some(cut) = splitter.finished.pop_front() {
-            splitter.spare_buffers.extend(self.uploads.send(&self.stores, cut).await?);
+            splitter
+                .spare_buffers
+                .extend(self.uploads.send(&self.stores, cut).await?);
         }
         Ok(())
     }
@@ -250,7 +256,8 @@ impl BackupWriter {
                 .as_ref()
                 .map(|_| self.stores.put(incarnation.files(id), &list_name, list)),
         );
-        let (manifest, files_hash) = tokio::join!(self.stores.put(incarnation.manifest(id), id, manifest), files);
+        let (manifest, files_hash) =
+            tokio::join!(self.stores.put(incarnation.manifest(id), id, manifest), files);
         manifest?;
         let blocks = self.blocks.clone().zip(files_hash.transpose()?);
         let Progress { bytes, stored_bytes } = self.progress();
@@ -287,7 +294,8 @@ impl BackupWriter {
             serde_json::to_vec_pretty(&entry).map_err(|error| self.stores.refused(error.to_string()))?;
         for repository in self.stores.repositories.iter() {
             let key = incarnation.backup(id);
-            let create = || repository.create_unique(key.clone(), Kind::Backup, id, json.clone(), hash(&json));
+            let create =
+                || repository.create_unique(key.clone(), Kind::Backup, id, json.clone(), hash(&json));
             retry_during_outage(repository, self.stores.outage_timeout, create).await?;
             if let Some(lost) = self.check_concurrent_deletion(repository, &entry).await? {
                 repository.delete(&key).await?;
@@ -308,7 +316,12 @@ impl BackupWriter {
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
         let is_being_deleted = repository.exists(&incarnation.deletion_marker(id)).await?;
         let first = entry.parts.iter().position(|part| part.exists());
-        if is_being_deleted || (first.is_some() && !repository.exists(&incarnation.part(id, first.unwrap_or(0))).await?) {
+        if is_being_deleted
+            || (first.is_some()
+                && !repository
+                    .exists(&incarnation.part(id, first.unwrap_or(0)))
+                    .await?)
+        {
             return Ok(Some(
                 "the backup ran for so long that retention deleted it as abandoned".to_owned(),
             ));

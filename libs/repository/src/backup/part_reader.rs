@@ -3,10 +3,10 @@
 //! The content is not checked against the object's hash. The caller checks each block against the part's index.
 
 use crate::backup::backup_metadata::Part;
+use crate::error::Error;
 use crate::format::cipher::{self, Secret};
 use crate::format::codec::{Codec, FRAME_BYTES};
 use crate::format::envelope::{self, HEADER_MAX, Header};
-use crate::error::Error;
 use crate::repository::Repository;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -178,7 +178,8 @@ impl PartReader {
                 .map_or(usize::MAX, |bytes| bytes as usize);
             self.content.drain(..unneeded.min(self.content.len()));
             self.start = start;
-            for frame in frames.start as usize + self.content.len().div_ceil(FRAME_BYTES)..frames.end as usize {
+            for frame in frames.start as usize + self.content.len().div_ceil(FRAME_BYTES)..frames.end as usize
+            {
                 let (from, to) = offsets
                     .get(frame)
                     .zip(offsets.get(frame + 1))

@@ -269,8 +269,14 @@ pub(crate) mod tests {
             assert_eq!(found[1].1, content);
             assert_eq!(found[3].1, content[..512]);
         }
-        assert!(parse_in_chunks(&archive[..archive.len() - 1024], 512).is_err(), "no end");
-        assert!(parse_in_chunks(&archive[..1500], 512).is_err(), "cut off in a file");
+        assert!(
+            parse_in_chunks(&archive[..archive.len() - 1024], 512).is_err(),
+            "no end"
+        );
+        assert!(
+            parse_in_chunks(&archive[..1500], 512).is_err(),
+            "cut off in a file"
+        );
         let mut bad = archive.clone();
         bad[520] ^= 1;
         assert!(parse_in_chunks(&bad, 512).is_err(), "a bad byte in a header");
@@ -282,8 +288,14 @@ pub(crate) mod tests {
             let mut archive = entry("backup_manifest", b'0', &vec![7; length]);
             archive.truncate(BLOCK_BYTES + length);
             archive.extend([0; 2 * BLOCK_BYTES]);
-            assert_eq!(parse_in_chunks(&archive, 100).expect("complete")[0].1.len(), length);
-            assert!(parse_in_chunks(&archive[..BLOCK_BYTES + length + 511], 100).is_err(), "truncated");
+            assert_eq!(
+                parse_in_chunks(&archive, 100).expect("complete")[0].1.len(),
+                length
+            );
+            assert!(
+                parse_in_chunks(&archive[..BLOCK_BYTES + length + 511], 100).is_err(),
+                "truncated"
+            );
             archive.push(1);
             assert!(parse_in_chunks(&archive, 100).is_err(), "data after the trailer");
         }

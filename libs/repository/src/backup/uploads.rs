@@ -1,9 +1,9 @@
 //! Compresses the parts of a backup and uploads them in parallel to every repository, in bounded memory.
 
-use crate::backup::blocks::FinishedPart;
 use crate::backup::backup_metadata::Part;
-use crate::format::envelope::{Kind, hash};
+use crate::backup::blocks::FinishedPart;
 use crate::error::Error;
+use crate::format::envelope::{Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use bytes::Bytes;
@@ -38,7 +38,13 @@ struct EncodedObject {
 }
 
 impl UploadTargets {
-    async fn encode(&self, key: String, kind: Kind, name: &str, content: Bytes) -> Result<EncodedObject, Error> {
+    async fn encode(
+        &self,
+        key: String,
+        kind: Kind,
+        name: &str,
+        content: Bytes,
+    ) -> Result<EncodedObject, Error> {
         let hashed = content.clone();
         let hash = tokio::task::spawn_blocking(move || hash(&hashed)).await;
         let hash = hash.map_err(|error| self.refused(error.to_string()))?;
@@ -90,7 +96,9 @@ pub(crate) async fn retry_during_outage<T, F: Future<Output = Result<T, Error>>>
     loop {
         match create().await {
             Err(error)
-                if error.is_outage() && !repository.store.is_directory() && begun.elapsed() < outage_timeout =>
+                if error.is_outage()
+                    && !repository.store.is_directory()
+                    && begun.elapsed() < outage_timeout =>
             {
                 tokio::time::sleep(RETRY_AFTER).await;
             }
@@ -129,13 +137,25 @@ impl Uploads {
     }
 
     /// Starts the upload of the next part, once there is memory for it. Returns a buffer that is no longer needed.
-    pub(crate) async fn send(&mut self, targets: &UploadTargets, finished: FinishedPart) -> Result<Option<Vec<u8>>, Error> {
-        while self.in_flight.len() >= MAX_UPLOADS || self.in_flight.front().is_some_and(JoinHandle::is_finished) {
+    pub(crate) async fn send(
+        &mut self,
+        targets: &UploadTargets,
+        finished: FinishedPart,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        while self.in_flight.len() >= MAX_UPLOADS
+            || self.in_flight.front().is_some_and(JoinHandle::is_finished)
+        {
             self.wait_for_oldest(targets).await?;
         }
         let permit = Arc::clone(&self.compressing).acquire_owned().await.ok();
         let number = self.parts.len() + self.in_flight.len();
-        let task = store_part(targets.clone(), Arc::clone(&self.shared), number, finished, permit);
+        let task = store_part(
+            targets.clone(),
+            Arc::clone(&self.shared),
+            number,
+            finished,
+            permit,
+        );
         self.in_flight.push_back(tokio::spawn(task));
         Ok(self
             .shared
@@ -193,7 +213,12 @@ async fn store_part(
         .await?;
     let name = format!("{id}/index/{number:06}");
     let index = targets
-        .encode(incarnation.index(id, number), Kind::Manifest, &name, finished.index.into())
+        .encode(
+            incarnation.index(id, number),
+            Kind::Manifest,
+            &name,
+            finished.index.into(),
+        )
         .await?;
     let size: usize = part.objects.iter().map(Bytes::len).sum();
     let size = u32::try_from(size).unwrap_or(u32::MAX).min(UPLOAD_BYTES);

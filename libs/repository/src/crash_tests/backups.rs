@@ -1,9 +1,9 @@
 //! Crash tests for writing a backup to two repositories, and for finishing a backup whose metadata reached only one.
 
 use super::*;
+use crate::backup::finish_backup::finish_backup;
 use crate::retention::expiry::expire;
 use crate::retention::{RetentionPeriod, RetentionPolicy};
-use crate::backup::finish_backup::finish_backup;
 
 const DAY: i64 = 86_400_000;
 
@@ -26,9 +26,16 @@ async fn expire_all_but_newest(repositories: &[Repository]) {
     for repository in repositories {
         // The first run evaluates WAL without the backups that it has just deleted. The second has nothing to do.
         for days in [3, 6] {
-            expire(repository, &incarnation(), &policy, days_from_now(days), &[], false)
-                .await
-                .expect("runs");
+            expire(
+                repository,
+                &incarnation(),
+                &policy,
+                days_from_now(days),
+                &[],
+                false,
+            )
+            .await
+            .expect("runs");
         }
     }
 }
@@ -55,7 +62,9 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
             listed_ids.push(assert_intact(case, repository, content).await);
         }
         let only_backup = vec!["b1".to_owned()];
-        let finished = finish_backup(&repositories, &incarnation(), &only_backup).await.expect("answers");
+        let finished = finish_backup(&repositories, &incarnation(), &only_backup)
+            .await
+            .expect("answers");
         let is_listed_anywhere = listed_ids.contains(&only_backup);
         assert_eq!(
             finished.is_some(),
@@ -64,7 +73,15 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
         );
         for repository in &repositories {
             let now = assert_intact(case, repository, content).await;
-            assert_eq!(now, if is_listed_anywhere { only_backup.clone() } else { Vec::new() }, "{case}");
+            assert_eq!(
+                now,
+                if is_listed_anywhere {
+                    only_backup.clone()
+                } else {
+                    Vec::new()
+                },
+                "{case}"
+            );
         }
         // Leftovers must not block the next backup, and retention must remove them.
         back_up(&repositories, "b2", 2_000, content)
@@ -99,7 +116,9 @@ async fn finishing_a_backup_survives_any_crash() {
         .await
         .expect("is made");
     let far = base.open().await.remove(1);
-    far.delete(&incarnation().backup(&backup.id)).await.expect("is deleted");
+    far.delete(&incarnation().backup(&backup.id))
+        .await
+        .expect("is deleted");
     let ids = vec![backup.id.clone()];
     let operation = async |repositories: &[Repository]| {
         let finished = finish_backup(repositories, &incarnation(), &ids).await?;
@@ -111,7 +130,9 @@ async fn finishing_a_backup_survives_any_crash() {
         for repository in &repositories {
             assert_intact(case, repository, content).await;
         }
-        let finished = finish_backup(&repositories, &incarnation(), &ids).await.expect("answers");
+        let finished = finish_backup(&repositories, &incarnation(), &ids)
+            .await
+            .expect("answers");
         assert_eq!(finished.as_ref(), Some(&backup), "{case}");
         for repository in &repositories {
             assert_eq!(assert_intact(case, repository, content).await, ids, "{case}");

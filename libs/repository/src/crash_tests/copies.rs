@@ -4,7 +4,7 @@ use super::dumps::{dump, verified_dump_ids};
 use super::*;
 use crate::copy::copy;
 use crate::retention::pins::{Pin, pin, pins};
-use crate::verify::{Finding, DefectKind};
+use crate::verify::{DefectKind, Finding};
 
 const CONTENT: &[u8] = b"a database";
 
@@ -59,7 +59,8 @@ async fn copy_resumes_after_any_crash() {
             .await
             .expect("is read");
         // WAL is copied in any order, but a backup's required WAL must arrive before the backup.
-        let is_unexpected = |finding: &&Finding| finding.wrong != DefectKind::Missing || finding.why.contains("backup");
+        let is_unexpected =
+            |finding: &&Finding| finding.wrong != DefectKind::Missing || finding.why.contains("backup");
         assert_eq!(partial.findings.iter().find(is_unexpected), None, "{case}");
         let copied = copy(near, far, &incarnation(), |_, _| {}).await.expect("resumes");
         assert_eq!(copied.left_out, [], "{case}");
@@ -99,7 +100,11 @@ async fn reports_damaged_objects_and_copies_the_rest() {
     let copied = copy(&near, &far, &incarnation(), |done, all| progress = (done, all))
         .await
         .expect("is copied");
-    let skipped_keys: Vec<&str> = copied.left_out.iter().map(|skipped_keys| skipped_keys.key.as_str()).collect();
+    let skipped_keys: Vec<&str> = copied
+        .left_out
+        .iter()
+        .map(|skipped_keys| skipped_keys.key.as_str())
+        .collect();
     assert_eq!(skipped_keys, [segment_key(6), incarnation().backup("b2")]);
     assert!(progress.0 > 0 && progress.0 <= progress.1, "{progress:?}");
     assert_eq!(assert_intact_and_pinned("b2 is damaged", &far).await, ["b1"]);

@@ -64,7 +64,11 @@ async fn crashed_dump_is_atomic_and_its_leftovers_are_deleted() {
             .expect("is made");
         delete_old_dumps(&repositories, 1).await.expect("forgets");
         for repository in &repositories {
-            assert_eq!(verified_dump_ids(case, repository).await, ["dump-2-1-shop-0"], "{case}");
+            assert_eq!(
+                verified_dump_ids(case, repository).await,
+                ["dump-2-1-shop-0"],
+                "{case}"
+            );
         }
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
     };

@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::format::cipher::Secret;
-use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records, record_discarded_wal};
-use crate::retention::pins::{Pin, pin, pins, unpin};
-use crate::owner::{Owner, claim, owner, take_over};
 use crate::format::rekey::rekey_in;
+use crate::owner::{Owner, claim, owner, take_over};
+use crate::retention::pins::{Pin, pin, pins, unpin};
 use crate::store::Store;
 use crate::verify::repair;
+use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records, record_discarded_wal};
 use bytes::Bytes;
 use object_store::path::Path as Key;
 use object_store::{ObjectStoreExt, PutPayload};
@@ -46,7 +46,7 @@ async fn data_keys_stay_readable_during_rekey() {
         let mut opens = Vec::new();
         for one in [fixture.fork(), rekeyed(fixture)] {
             let far = one.open().await.remove(1);
-            opens.push(catalogue(&far, &incarnation()).await.is_ok());
+            opens.push(list_backups(&far, &incarnation()).await.is_ok());
         }
         assert_ne!(opens[0], opens[1], "{case}: exactly one key must work");
         let rekeyed = rekeyed(fixture);
@@ -107,7 +107,9 @@ async fn repair_never_deletes_without_replacing() {
                 "{case}"
             );
         };
-        let crashes = base.crash_at_each_call(1, propagate_crash(&run_repair), check).await;
+        let crashes = base
+            .crash_at_each_call(1, propagate_crash(&run_repair), check)
+            .await;
         assert!(crashes > 30, "only {crashes} crash points");
     }
 }
@@ -148,9 +150,17 @@ async fn acknowledged_pins_survive_and_leftovers_are_removable() {
         for (index, repository) in repositories.iter().enumerate() {
             let present = pins(repository, &incarnation()).await.expect("lists").len();
             assert!(present >= usize::from(index < granted), "{case}");
-            pin(repository, &incarnation(), &new_pin).await.expect("may be tried again");
-            unpin(repository, &incarnation(), "b1", false).await.expect("lists");
-            assert_eq!(pins(repository, &incarnation()).await.expect("lists"), [], "{case}");
+            pin(repository, &incarnation(), &new_pin)
+                .await
+                .expect("may be tried again");
+            unpin(repository, &incarnation(), "b1", false)
+                .await
+                .expect("lists");
+            assert_eq!(
+                pins(repository, &incarnation()).await.expect("lists"),
+                [],
+                "{case}"
+            );
         }
     };
     let crashes = base.crash_at_each_call(1, operation, check).await;
@@ -166,14 +176,18 @@ async fn incarnation_has_one_owner_after_any_crash() {
     };
     let operation = async |repositories: &[Repository]| {
         claim(&repositories[0], &incarnation(), &owner_of("a")).await?;
-        take_over(&repositories[0], &incarnation(), &owner_of("b")).await.map(drop)
+        take_over(&repositories[0], &incarnation(), &owner_of("b"))
+            .await
+            .map(drop)
     };
     let check = async |case: &str, fixture: &Fixture| {
         let near = fixture.open().await.remove(0);
         let found = owner(&near, &incarnation()).await.expect("is read");
         let current = found.map_or("a".to_owned(), |(_, owner)| owner.cluster_id);
         let other = if current == "a" { "b" } else { "a" };
-        claim(&near, &incarnation(), &owner_of(&current)).await.expect("it is theirs");
+        claim(&near, &incarnation(), &owner_of(&current))
+            .await
+            .expect("it is theirs");
         assert!(
             claim(&near, &incarnation(), &owner_of(other)).await.is_err(),
             "{case}: two owners"
@@ -184,7 +198,9 @@ async fn incarnation_has_one_owner_after_any_crash() {
                 .expect("may be repeated"),
             "{case}"
         );
-        claim(&near, &incarnation(), &owner_of(other)).await.expect("it is theirs now");
+        claim(&near, &incarnation(), &owner_of(other))
+            .await
+            .expect("it is theirs now");
     };
     let crashes = base.crash_at_each_call(1, operation, check).await;
     assert!(crashes > 8, "only {crashes} crash points");
@@ -210,7 +226,9 @@ async fn discarded_wal_is_recorded_once_despite_retries() {
             record_discarded_wal(&repository, &incarnation(), &discarded)
                 .await
                 .expect("may be repeated");
-            let (recorded, damaged) = discarded_wal_records(&repository, &incarnation()).await.expect("lists");
+            let (recorded, damaged) = discarded_wal_records(&repository, &incarnation())
+                .await
+                .expect("lists");
             assert_eq!(recorded, std::slice::from_ref(&discarded), "{case}");
             assert!(damaged.is_empty(), "{case}: {damaged:?}");
         }
@@ -233,13 +251,27 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
         reader.get_wal(&incarnation(), segment(7, 1).name).await.is_ok()
     };
     assert!(!reads().await, "the segment must be unreadable without its key");
-    assert!(writer.ensure_data_key(&incarnation()).await.expect("is looked at"));
+    assert!(
+        writer
+            .ensure_data_key(&incarnation())
+            .await
+            .expect("is looked at")
+    );
     assert!(reads().await, "nothing is lost");
     assert!(
-        !writer.ensure_data_key(&incarnation()).await.expect("is looked at"),
+        !writer
+            .ensure_data_key(&incarnation())
+            .await
+            .expect("is looked at"),
         "it is there"
     );
-    writer.delete(crate::format::layout::MARKER).await.expect("is deleted");
+    writer
+        .delete(crate::format::layout::MARKER)
+        .await
+        .expect("is deleted");
     let emptied = writer.ensure_data_key(&incarnation()).await;
-    assert!(matches!(emptied, Err(Error::WrongRepository { .. })), "{emptied:?}");
+    assert!(
+        matches!(emptied, Err(Error::WrongRepository { .. })),
+        "{emptied:?}"
+    );
 }

@@ -12,19 +12,19 @@ mod metadata;
 mod restores;
 mod wal;
 
+use crate::backup::backup_metadata::{BackupMetadata, backups as list_backups};
+use crate::backup::tar;
 use crate::backup::{BackupIdentity, BackupWriter};
-use crate::backup::backup_metadata::{BackupMetadata, backups as catalogue};
 use crate::config::RepositoryConfig;
 use crate::error::Error;
-use crate::store::faulty_store::{FaultyStore, keys};
 use crate::format::layout::IncarnationKey;
-use crate::wal::page_header::tests::{MIB, segment_file};
 use crate::repository::Repository;
-use crate::backup::tar;
 use crate::restore::restore_into;
+use crate::store::faulty_store::{FaultyStore, keys};
 use crate::verify::verify;
-use crate::wal::{WalSource, WalFileContent};
+use crate::wal::page_header::tests::{MIB, segment_file};
 use crate::wal::wal_name::{Segment, WalName};
+use crate::wal::{WalFileContent, WalSource};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use object_store::memory::InMemory;
 use std::fs;
@@ -83,7 +83,11 @@ impl Fixture {
         let mut opened = Vec::new();
         for (config, store) in self.configs.iter().zip(&self.stores) {
             let store = Arc::clone(store) as Arc<dyn object_store::ObjectStore>;
-            opened.push(Repository::from_store_with_config(config, store).await.expect("opens"));
+            opened.push(
+                Repository::from_store_with_config(config, store)
+                    .await
+                    .expect("opens"),
+            );
         }
         opened
     }
@@ -236,7 +240,10 @@ fn is_startable(case: &str, into: &Path, base: &[u8]) -> bool {
     if !into.join("global/pg_control").exists() {
         return false;
     }
-    assert!(into.join(RECOVERY_SIGNAL).exists(), "{case}: it starts without its WAL");
+    assert!(
+        into.join(RECOVERY_SIGNAL).exists(),
+        "{case}: it starts without its WAL"
+    );
     let found = fs::read(into.join("base/1")).unwrap_or_default();
     assert!(found == base, "{case}: it starts with other content");
     true
@@ -249,7 +256,7 @@ async fn assert_intact(case: &str, repository: &Repository, base: &[u8]) -> Vec<
     assert_eq!(verified.findings, [], "{case}: {}", repository.name());
     let archived = crate::inventory(repository, &incarnation()).await.expect("lists");
     let mut ids = Vec::new();
-    for entry in catalogue(repository, &incarnation()).await.expect("lists") {
+    for entry in list_backups(repository, &incarnation()).await.expect("lists") {
         assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
         let dir = fast_temp_dir();
         let into = dir.path().join("data");

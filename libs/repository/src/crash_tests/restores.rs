@@ -49,14 +49,30 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
                     return;
                 }
                 let repositories = fixture.open().await;
-                let plain_restore = restore_into(&repositories[index], &backup, &into, &[], |_| {}, write_recovery_signal).await;
+                let plain_restore = restore_into(
+                    &repositories[index],
+                    &backup,
+                    &into,
+                    &[],
+                    |_| {},
+                    write_recovery_signal,
+                )
+                .await;
                 assert_eq!(
                     plain_restore.is_err(),
                     has_old_control_file,
                     "{case}: only an interrupted restore continues: {plain_restore:?}"
                 );
                 if has_old_control_file {
-                    let again = restore_delta(&repositories[index], &backup, &into, &[], |_| {}, write_recovery_signal).await;
+                    let again = restore_delta(
+                        &repositories[index],
+                        &backup,
+                        &into,
+                        &[],
+                        |_| {},
+                        write_recovery_signal,
+                    )
+                    .await;
                     assert!(again.is_ok(), "{case}: {again:?}");
                 }
                 assert!(is_startable(case, &into, &content), "{case}");

@@ -66,7 +66,8 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
     assert_eq!(all.lock().expect("no panic").len(), 10, "all but what differs");
     let expected = clean.normalized_keys().await;
     let acknowledged: Mutex<Vec<(usize, usize)>> = Mutex::default();
-    let operation = async |repositories: &[Repository]| archive_all(repositories, &files, &acknowledged).await;
+    let operation =
+        async |repositories: &[Repository]| archive_all(repositories, &files, &acknowledged).await;
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
         let answered: Vec<(usize, usize)> = acknowledged.lock().expect("no panic").drain(..).collect();
@@ -81,7 +82,9 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
         }
         // The server retries, possibly through another agent. No leftover may block that.
         let again = Mutex::default();
-        archive_all(&repositories, &files, &again).await.expect("brings all");
+        archive_all(&repositories, &files, &again)
+            .await
+            .expect("brings all");
         assert_eq!(again.lock().expect("no panic").len(), 10, "{case}");
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
         for repository in &repositories {

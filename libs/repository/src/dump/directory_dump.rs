@@ -1,9 +1,9 @@
 //! Stores a dump in `pg_dump`'s directory format, which supports parallel dump and restore, as one tar archive.
 
+use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
 use crate::dump::{Dump, DumpWriter, read_dump};
 use crate::error::Error;
 use crate::repository::Repository;
-use crate::backup::tar::{Entry, EntryKind, Visitor, TarParser};
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -157,7 +157,9 @@ mod tests {
     use std::sync::Arc;
 
     async fn store_directory(dir: &Path) -> (Repository, Result<Dump, Error>) {
-        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let repository = Repository::from_store(Arc::new(InMemory::new()))
+            .await
+            .expect("opens");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
         let metadata = Dump {
             format: Format::Directory,

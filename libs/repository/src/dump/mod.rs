@@ -3,8 +3,8 @@
 pub(super) mod directory_dump;
 
 use crate::backup::backup_metadata::Part;
-use crate::format::envelope::{Kind, hash};
 use crate::error::Error;
+use crate::format::envelope::{Kind, hash};
 use crate::format::keys::is_key_of;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -92,7 +92,11 @@ impl DumpWriter {
     ///
     /// # Errors
     /// Fails if a data key cannot be written.
-    pub async fn begin(repositories: &[Repository], incarnation: &IncarnationKey, metadata: Dump) -> Result<DumpWriter, Error> {
+    pub async fn begin(
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        metadata: Dump,
+    ) -> Result<DumpWriter, Error> {
         let mut encrypting = Vec::new();
         for repository in repositories {
             encrypting.push(repository.with_new_data_key(incarnation, &metadata.id).await?);
@@ -151,7 +155,10 @@ impl DumpWriter {
     }
 
     async fn upload_part(&mut self) -> Result<(), Error> {
-        let content = Arc::new(std::mem::replace(&mut self.buffer, Vec::with_capacity(PART_BYTES)));
+        let content = Arc::new(std::mem::replace(
+            &mut self.buffer,
+            Vec::with_capacity(PART_BYTES),
+        ));
         let number = self.dump.parts.len();
         let key = self.incarnation.dump_part(&self.dump.id, number);
         let name = format!("{}/{number:06}", self.dump.id);
@@ -287,7 +294,10 @@ pub async fn read_dump(
             })?;
     }
     if hasher.finalize().to_hex().as_str() != dump.hash {
-        return Err(repository.damaged(&incarnation.dump(&dump.id), "parts do not match the hash of the dump"));
+        return Err(repository.damaged(
+            &incarnation.dump(&dump.id),
+            "parts do not match the hash of the dump",
+        ));
     }
     Ok(())
 }
@@ -300,7 +310,9 @@ mod tests {
 
     #[tokio::test]
     async fn keeps_newest_scheduled_runs_and_manual_dumps() {
-        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let repository = Repository::from_store(Arc::new(InMemory::new()))
+            .await
+            .expect("opens");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
         let run = async |id: &str, ended_ms: i64, finishes: bool| {
             let metadata = Dump::new(id, &incarnation);
@@ -346,8 +358,15 @@ mod tests {
             .expect("deletes");
         assert_eq!(deleted, 2);
         let keys = repository.list(&incarnation.keys()).await.expect("lists");
-        assert_eq!(keys.len(), 2, "a deleted dump's data key must be deleted too: {keys:?}");
-        assert_eq!(remaining().await, ["by-hand", "dump-2-1-shop-0", "dump-3-2-a-b-0"]);
+        assert_eq!(
+            keys.len(),
+            2,
+            "a deleted dump's data key must be deleted too: {keys:?}"
+        );
+        assert_eq!(
+            remaining().await,
+            ["by-hand", "dump-2-1-shop-0", "dump-3-2-a-b-0"]
+        );
         let deleted = expire_dumps(&repository, &incarnation, "dump-", 1, i64::MAX)
             .await
             .expect("deletes");

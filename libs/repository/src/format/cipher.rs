@@ -188,7 +188,14 @@ mod tests {
     fn encryption_round_trips_and_detects_tampering() {
         let key = Secret::random().expect("random");
         let salt = salt().expect("random");
-        for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
+        for length in [
+            0,
+            1,
+            CHUNK_BYTES - 1,
+            CHUNK_BYTES,
+            CHUNK_BYTES + 1,
+            3 * CHUNK_BYTES,
+        ] {
             let plain: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
             let sealed = seal(&key, &salt, b"header", &plain).expect("encrypts");
             assert_eq!(sealed.len(), sealed_length(length));

@@ -3,8 +3,8 @@
 //! The record belongs to an incarnation because clusters can share a repository and rotate their keys independently.
 //! Versions up to 0.3.0 wrote no record, so data keys also prove encryption.
 
-use crate::format::envelope::{self, Kind, Encoding};
 use crate::error::Error;
+use crate::format::envelope::{self, Encoding, Kind};
 use crate::format::keys::WrappedKey;
 use crate::format::layout::IncarnationKey;
 use crate::repository::{Repository, read_marker};
@@ -58,7 +58,10 @@ pub(crate) async fn read_plain<T: DeserializeOwned>(store: &Store, key: &str) ->
 }
 
 /// The ID of the current key. Without an intact record, the data keys decide.
-pub(crate) async fn recorded_key(store: &Store, incarnation: &IncarnationKey) -> Result<Option<String>, Error> {
+pub(crate) async fn recorded_key(
+    store: &Store,
+    incarnation: &IncarnationKey,
+) -> Result<Option<String>, Error> {
     let record: Option<Record> = read_plain(store, &incarnation.encryption()).await?;
     Ok(record.map(|record| record.key))
 }
@@ -101,7 +104,9 @@ impl Repository {
                 let (current, _) = self.current_keys(incarnation).await?;
                 check_writer(&current, &configured).map_err(|problem| self.reject(problem))
             }
-            None if self.is_encrypted(incarnation).await? || self.inherits_encryption(incarnation).await? => {
+            None if self.is_encrypted(incarnation).await?
+                || self.inherits_encryption(incarnation).await? =>
+            {
                 Err(self.reject(KeyProblem::Missing))
             }
             None => Ok(()),
@@ -145,7 +150,11 @@ impl Repository {
     }
 
     /// The part of [`Repository::check_key`] that can change later. `encrypts`: the writer uses the configured key.
-    pub(crate) async fn check_current_key(&self, incarnation: &IncarnationKey, encrypts: bool) -> Result<(), Error> {
+    pub(crate) async fn check_current_key(
+        &self,
+        incarnation: &IncarnationKey,
+        encrypts: bool,
+    ) -> Result<(), Error> {
         let checked = match self.key_id().filter(|_| encrypts) {
             Some(configured) => {
                 let current = recorded_key(&self.store, incarnation).await?;

@@ -138,7 +138,11 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
                 problem(writer.check_key(&incarnation()).await),
                 problem(writer.with_wal_data_key(&incarnation()).await),
                 problem(dump(&writer, "d").await),
-                problem(writer.put_drill_result(&incarnation(), "drill", ROWS.to_vec()).await),
+                problem(
+                    writer
+                        .put_drill_result(&incarnation(), "drill", ROWS.to_vec())
+                        .await,
+                ),
                 problem(copy(&source, &writer, &incarnation(), |_, _| {}).await),
             ];
             assert!(
@@ -186,7 +190,9 @@ async fn a_rotation_stops_writers_with_the_old_key() {
         .await
         .expect_err("a wrong old key");
     archive(&outdated, 4).await.expect("nothing has changed");
-    rekey(&fixture.config(2), &secret(1), |_| {}).await.expect("rotates");
+    rekey(&fixture.config(2), &secret(1), |_| {})
+        .await
+        .expect("rotates");
     assert_eq!(problem(archive(&outdated, 5).await), different(2, 1));
     assert_eq!(problem(running.finish(1).await), different(2, 1));
     assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
@@ -203,10 +209,17 @@ async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
     fixture.remove_record();
     let wrapped = crate::format::keys::wrap(&secret(2), &secret(9), "wal-0").expect("wraps");
     let second = fixture.open(2).await;
-    let stored = second.create(incarnation().key("wal-0"), Kind::Key, "wal-0", BTreeMap::new(), wrapped);
+    let stored = second.create(
+        incarnation().key("wal-0"),
+        Kind::Key,
+        "wal-0",
+        BTreeMap::new(),
+        wrapped,
+    );
     stored.await.expect("is stored");
     for key in [1, 2, 1] {
-        fixture.archiver(key)
+        fixture
+            .archiver(key)
             .await
             .expect("either key may be the current one");
     }
@@ -214,7 +227,9 @@ async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
         problem(fixture.archiver(3).await),
         KeyProblem::Different { .. }
     ));
-    rekey(&fixture.config(2), &secret(1), |_| {}).await.expect("rotates");
+    rekey(&fixture.config(2), &secret(1), |_| {})
+        .await
+        .expect("rotates");
     assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
     assert_eq!(fixture.findings(2).await, []);
 }
@@ -222,7 +237,10 @@ async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
 #[tokio::test]
 async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue() {
     let fixture = Fixture::new();
-    let (keyless, older) = (fixture.open(NO_KEY).await, IncarnationKey::from_parts("older", "1"));
+    let (keyless, older) = (
+        fixture.open(NO_KEY).await,
+        IncarnationKey::from_parts("older", "1"),
+    );
     keyless
         .put_drill_result(&older, "drill", Vec::new())
         .await
@@ -231,9 +249,13 @@ async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue(
     for accepted in [older, IncarnationKey::from_parts("older", "2")] {
         keyless.check_key(&accepted).await.expect("was never encrypted");
     }
-    for new in [IncarnationKey::from_parts("prod", "8"), IncarnationKey::from_parts("staging", "7")] {
+    for new in [
+        IncarnationKey::from_parts("prod", "8"),
+        IncarnationKey::from_parts("staging", "7"),
+    ] {
         assert_eq!(problem(keyless.check_key(&new).await), KeyProblem::Missing);
-        fixture.open(2)
+        fixture
+            .open(2)
             .await
             .check_key(&new)
             .await
@@ -241,7 +263,9 @@ async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue(
     }
 
     let emptied = Fixture::new();
-    reinitialize(&emptied.config(1), &[]).await.expect("is initialized");
+    reinitialize(&emptied.config(1), &[])
+        .await
+        .expect("is initialized");
     assert_eq!(problem(emptied.archiver(NO_KEY).await), KeyProblem::Missing);
 }
 
@@ -287,7 +311,10 @@ async fn an_open_repository_neither_writes_nor_deletes_after_a_takeover() {
         at_ms: 1,
     };
     let shared = fixture.open(NO_KEY).await;
-    let former = shared.owned_by(&incarnation(), &cluster("a")).await.expect("claims");
+    let former = shared
+        .owned_by(&incarnation(), &cluster("a"))
+        .await
+        .expect("claims");
     dump(&former, "dump-1").await.expect("is stored");
     take_over(&shared, &incarnation(), &cluster("b"))
         .await
@@ -296,7 +323,9 @@ async fn an_open_repository_neither_writes_nor_deletes_after_a_takeover() {
     let attempts = [
         archive(&former, 3).await.err(),
         dump(&former, "dump-2").await.err(),
-        expire_dumps(&former, &incarnation(), "dump-", 0, i64::MAX).await.err(),
+        expire_dumps(&former, &incarnation(), "dump-", 0, i64::MAX)
+            .await
+            .err(),
     ];
     for error in attempts {
         assert!(matches!(error, Some(Error::WrongRepository { .. })), "{error:?}");

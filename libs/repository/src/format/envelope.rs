@@ -244,9 +244,15 @@ mod tests {
                 // Zstandard and LZ4 frames have unused bits, so decoding may succeed. The content must then be
                 // unchanged.
                 if let Ok((header, decoded)) = open(&bad, key) {
-                    assert!(decoded == content && header.name == "name", "byte {at} {encoding:?}");
+                    assert!(
+                        decoded == content && header.name == "name",
+                        "byte {at} {encoding:?}"
+                    );
                 }
-                assert!(open(&object[..at], key).is_err(), "truncated to {at} {encoding:?}");
+                assert!(
+                    open(&object[..at], key).is_err(),
+                    "truncated to {at} {encoding:?}"
+                );
             }
             let longer = [&object[..], b"x"].concat();
             assert!(open(&longer, key).is_err(), "a byte more {encoding:?}");

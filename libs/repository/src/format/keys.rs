@@ -1,7 +1,7 @@
 //! Loads the repository key, which the operator provides, and wraps data keys with it.
 
-use crate::format::cipher::Secret;
 use crate::config::RepositoryConfig;
+use crate::format::cipher::Secret;
 use agent_core::units::HumanDuration;
 use serde::{Deserialize, Serialize};
 use std::process::{ExitStatus, Stdio};
@@ -58,7 +58,11 @@ pub(crate) async fn load_repository_key(config: &RepositoryConfig) -> Result<Opt
 
 /// Runs the key command and returns its output. Kills it after the timeout, because the key service may hang and must
 /// not block other repositories.
-async fn key_command_output(program: &str, arguments: &[String], timeout: Duration) -> Result<String, String> {
+async fn key_command_output(
+    program: &str,
+    arguments: &[String],
+    timeout: Duration,
+) -> Result<String, String> {
     let running = run_key_command(program, arguments);
     let output = tokio::time::timeout(timeout, running).await.map_err(|_| {
         format!(
@@ -115,7 +119,9 @@ mod tests {
 
     #[tokio::test]
     async fn endless_output_is_refused() {
-        let error = key_command_output("yes", &[], KEY_COMMAND_TIMEOUT).await.expect_err("too large");
+        let error = key_command_output("yes", &[], KEY_COMMAND_TIMEOUT)
+            .await
+            .expect_err("too large");
         assert!(error.contains("size limit"), "{error}");
     }
 

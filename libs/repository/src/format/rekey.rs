@@ -1,10 +1,10 @@
 //! Key rotation: records the new repository key, and encrypts the data keys with it.
 
-use crate::format::cipher::Secret;
 use crate::config::RepositoryConfig;
-use crate::format::encryption::{data_keys, recorded_key, seal_record};
-use crate::format::envelope::{self, Kind, Encoding};
 use crate::error::Error;
+use crate::format::cipher::Secret;
+use crate::format::encryption::{data_keys, recorded_key, seal_record};
+use crate::format::envelope::{self, Encoding, Kind};
 use crate::format::keys::{self, WrappedKey};
 use crate::format::layout::IncarnationKey;
 use crate::store::Store;
@@ -45,7 +45,14 @@ pub async fn rekey_only(
     old: &Secret,
     progress: impl FnMut(Rekeyed),
 ) -> Result<Rekeyed, Error> {
-    rotate(&Store::connect(config).await?, config, incarnations, old, progress).await
+    rotate(
+        &Store::connect(config).await?,
+        config,
+        incarnations,
+        old,
+        progress,
+    )
+    .await
 }
 
 pub(crate) async fn rekey_in(
@@ -61,7 +68,11 @@ pub(crate) async fn all_lines(store: &Store) -> Result<Vec<IncarnationKey>, Erro
     let mut lines = Vec::new();
     for cluster in store.list_dirs("").await? {
         let incarnations = store.list_dirs(&cluster).await?;
-        lines.extend(incarnations.iter().map(|it| IncarnationKey::from_parts(&cluster, it)));
+        lines.extend(
+            incarnations
+                .iter()
+                .map(|it| IncarnationKey::from_parts(&cluster, it)),
+        );
     }
     Ok(lines)
 }
@@ -125,9 +136,12 @@ async fn rotate(
         repository: config.name.clone(),
         why,
     };
-    let new = keys::load_repository_key(config).await.map_err(key_error)?.ok_or_else(|| {
-        key_error("no encryption key is configured; set the new key in the configuration".to_owned())
-    })?;
+    let new = keys::load_repository_key(config)
+        .await
+        .map_err(key_error)?
+        .ok_or_else(|| {
+            key_error("no encryption key is configured; set the new key in the configuration".to_owned())
+        })?;
     let new_id = new.id();
     let rotation = Rotation {
         repository: &config.name,
@@ -158,7 +172,9 @@ async fn rotate(
     for (incarnation, recorded) in encrypted {
         // The record comes first, so that writers with the old key stop before the data keys are listed.
         if recorded.as_ref() != Some(&new_id) {
-            store.replace(&incarnation.encryption(), seal_record(&new_id)?).await?;
+            store
+                .replace(&incarnation.encryption(), seal_record(&new_id)?)
+                .await?;
         }
         for (key, wrapped) in data_keys(store, incarnation).await? {
             progress(done);

@@ -5,12 +5,12 @@
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
-use crate::wal::inventory::Inventory;
-use crate::restore::restore_plan::{RecoveryTarget, PlanError, RestoreRequest, newest_descendant};
+use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestoreRequest, newest_descendant};
+use crate::restore::target_search::{ReadSegment, commit_time, locate, stops_at_record};
 use crate::timestamp::format_micros;
+use crate::wal::inventory::Inventory;
 use crate::wal::wal_name::Segment;
 use crate::wal::wal_scan::{CLOCK_SKEW_MS, find_record};
-use crate::restore::target_search::{ReadSegment, commit_time, stops_at_record, locate};
 use agent_core::pg::{Lsn, TimelineId};
 use serde::Serialize;
 use std::fmt;

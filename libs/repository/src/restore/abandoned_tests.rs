@@ -1,13 +1,13 @@
 //! Plans for targets after two in-place restores and after failovers.
 
-use crate::restore::abandoned::{Ambiguous, TimelineNote};
 use crate::backup::backup_metadata::tests::entry;
-use crate::wal::inventory::Inventory;
-use crate::restore::restore_plan::{RestorePlan, RecoveryTarget, PlanError, RestoreRequest};
-use crate::wal::wal_name::Segment;
-use crate::wal::wal_records::tests::{SEGMENT, wal};
+use crate::restore::abandoned::{Ambiguous, TimelineNote};
+use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest};
 use crate::restore::target_search::plan_reading;
 use crate::restore::target_search::tests::{commit, restore_point};
+use crate::wal::inventory::Inventory;
+use crate::wal::wal_name::Segment;
+use crate::wal::wal_records::tests::{SEGMENT, wal};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use futures::FutureExt;
 use std::collections::BTreeMap;
@@ -103,7 +103,9 @@ async fn a_time_selects_the_timeline_that_the_cluster_was_on() {
 #[tokio::test]
 async fn a_time_after_the_end_of_abandoned_wal_is_rejected() {
     for (ms, expected) in [(60_000, 1), (150_000, 2)] {
-        let plan = restored_twice().plan(RecoveryTarget::time_ms(ms), None, None).await;
+        let plan = restored_twice()
+            .plan(RecoveryTarget::time_ms(ms), None, None)
+            .await;
         let Err(PlanError::Ambiguous(Ambiguous::AfterEnd { timeline, last, .. })) = plan else {
             panic!("{plan:?}");
         };
@@ -130,7 +132,10 @@ async fn a_chosen_timeline_is_followed_with_a_warning() {
 #[tokio::test]
 async fn a_time_during_a_failover_warns_of_unarchived_commits() {
     let archive = Archive::default().with(1, 1, &[10, 20]).with(2, 3, &[100]);
-    let plan = archive.plan(RecoveryTarget::time_ms(25_000), None, None).await.unwrap();
+    let plan = archive
+        .plan(RecoveryTarget::time_ms(25_000), None, None)
+        .await
+        .unwrap();
     let note = TimelineNote::AfterEnd {
         timeline: TimelineId(1),
         last_commit_us: 20_000_000,

@@ -78,7 +78,11 @@ fn read_up_to(file: &mut File, buffer: &mut [u8]) -> io::Result<usize> {
 
 /// Checks that `data_dir` is an unused data directory with the identifier `system_id`. Then locks it and removes its
 /// control file, so that no server can start on it until the restore is complete.
-pub(crate) fn prepare(data_dir: &Path, system_id: SystemId, mappings: &[TablespaceMapping]) -> Result<Flock<File>, String> {
+pub(crate) fn prepare(
+    data_dir: &Path,
+    system_id: SystemId,
+    mappings: &[TablespaceMapping],
+) -> Result<Flock<File>, String> {
     let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     if let Some(pid) = process_using(data_dir) {
         return Err(format!(
@@ -169,7 +173,9 @@ fn flush_directory(directory: &Path) -> Result<(), String> {
 }
 
 fn link_path(data_dir: &Path, mapping: &TablespaceMapping) -> PathBuf {
-    data_dir.join(tablespaces::PG_TBLSPC).join(mapping.oid.to_string())
+    data_dir
+        .join(tablespaces::PG_TBLSPC)
+        .join(mapping.oid.to_string())
 }
 
 pub(crate) fn is_linked(data_dir: &Path, mapping: &TablespaceMapping) -> bool {
@@ -191,8 +197,10 @@ fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, Option<PathBuf>)> {
 
 /// A tablespace is overwritten only if the directory links to it and no running server does. The others must be empty.
 fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), String> {
-    let (linked, new): (Vec<TablespaceMapping>, Vec<TablespaceMapping>) =
-        mappings.iter().cloned().partition(|mapping| is_linked(data_dir, mapping));
+    let (linked, new): (Vec<TablespaceMapping>, Vec<TablespaceMapping>) = mappings
+        .iter()
+        .cloned()
+        .partition(|mapping| is_linked(data_dir, mapping));
     tablespaces::check(data_dir, &new)?;
     for mapping in linked {
         let location = mapping.to.canonicalize().ok();
@@ -228,7 +236,8 @@ pub(crate) fn finish(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<
     os_account::rename(data_dir.join(NEXT_CONTROL_FILE), &control)
         .map_err(|error| format!("{NEXT_CONTROL_FILE}: {error}"))?;
     flush_directory(control.parent().unwrap_or(data_dir))?;
-    os_account::remove_file(data_dir.join(RESTORE_MARKER)).map_err(|error| format!("{RESTORE_MARKER}: {error}"))
+    os_account::remove_file(data_dir.join(RESTORE_MARKER))
+        .map_err(|error| format!("{RESTORE_MARKER}: {error}"))
 }
 
 /// Returns a process that uses the data directory. PostgreSQL processes have it as their working directory.
@@ -334,7 +343,10 @@ mod tests {
         assert!(refused("a link").contains("is a symbolic link"));
         fs::remove_file(into.join("pg_wal")).expect("removed");
         prepare(&into, SystemId(7), &[]).expect("taken");
-        assert!(!into.join(CONTROL_FILE).exists(), "an unfinished restore must not be startable");
+        assert!(
+            !into.join(CONTROL_FILE).exists(),
+            "an unfinished restore must not be startable"
+        );
         prepare(&into, SystemId(7), &[]).expect("an interrupted restore resumes");
         prepare(&into, SystemId(8), &[]).expect_err("the marker has another system identifier");
     }

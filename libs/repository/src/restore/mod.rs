@@ -16,23 +16,23 @@ mod tablespaces_tests;
 pub(super) mod target_search;
 pub(super) mod write_thread;
 
-use crate::backup::blocks::{self, Seed};
 use crate::backup::backup_metadata::{BackupMetadata, combined_hash};
-use crate::store::early_flush::EarlyFlush;
-use crate::error::Error;
+use crate::backup::blocks::{self, Seed};
 use crate::backup::incremental::{self, IncrementalFile};
-use crate::format::layout::IncarnationKey;
-use crate::restore::delta_restore::{self, CONTROL_FILE, DeltaFile, NEXT_CONTROL_FILE};
-use crate::repository::Repository;
-use crate::restore::tablespaces::{self, TablespaceLinks, TablespaceMapping};
 use crate::backup::tar::{Entry, EntryKind, Visitor};
-use crate::restore::write_thread::WriteThread;
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::store::early_flush::EarlyFlush;
+use delta_restore::{CONTROL_FILE, DeltaFile, NEXT_CONTROL_FILE};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use tablespaces::{TablespaceLinks, TablespaceMapping};
+use write_thread::WriteThread;
 
 /// The number of parts fetched ahead.
 const PREFETCH_PARTS: usize = 3;
@@ -72,7 +72,9 @@ pub async fn restore(
     mut progress: impl FnMut(u64),
     prepare_recovery: impl FnOnce(&Path) -> Result<(), String>,
 ) -> Result<RestoreStats, Error> {
-    let Destination { data_dir, mappings, .. } = destination;
+    let Destination {
+        data_dir, mappings, ..
+    } = destination;
     let refused = |why: String| Error::Refused {
         name: format!(
             "cannot restore backup \"{}\" into \"{}\"",
@@ -94,7 +96,8 @@ pub async fn restore(
     let chain = read_chain(repository, backup).await?;
     // A restore that was killed at its very start leaves only its marker, possibly empty.
     let mut entries = fs::read_dir(data_dir).map_err(Error::file("read", data_dir))?;
-    let is_empty = entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == delta_restore::RESTORE_MARKER));
+    let is_empty =
+        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == delta_restore::RESTORE_MARKER));
     let lock = if is_empty {
         tablespaces::check(data_dir, mappings).and_then(|()| delta_restore::begin(data_dir, backup.system_id))
     } else if destination.delta || delta_restore::is_interrupted(data_dir) {
@@ -254,7 +257,10 @@ async fn read_chain(repository: &Repository, backup: &BackupMetadata) -> Result<
     let mut chain = vec![backup.clone()];
     while let Some(parent) = chain.last().and_then(|entry| entry.parent.clone()) {
         if chain.len() > CHAIN_MAX {
-            return Err(repository.damaged(&incarnation.backup(&backup.id), "incremental backup depends on itself"));
+            return Err(repository.damaged(
+                &incarnation.backup(&backup.id),
+                "incremental backup depends on itself",
+            ));
         }
         chain.push(repository.read_json(&incarnation.backup(&parent)).await?);
     }
@@ -342,7 +348,8 @@ impl Extractor {
             CONTROL_FILE => self.data_dir.join(NEXT_CONTROL_FILE),
             path => self.data_dir.join(path),
         };
-        let create_error = |error: std::io::Error| format!("could not create file \"{}\": {error}", path.display());
+        let create_error =
+            |error: std::io::Error| format!("could not create file \"{}\": {error}", path.display());
         if self.is_delta && path.is_file() {
             let existing = DeltaFile::open(&path, entry.mode & 0o700).map_err(create_error)?;
             self.listed.insert(path);

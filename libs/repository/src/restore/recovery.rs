@@ -4,14 +4,14 @@
 //! the archive, and would be promoted without the rest of its WAL.
 
 use crate::error::Error;
-use crate::wal::inventory::{Inventory, SegmentRange};
 use crate::format::layout::IncarnationKey;
-use crate::restore::restore_plan::{RestorePlan, RecoveryTarget};
 use crate::repository::Repository;
+use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
 use crate::restore::tablespace_records::{TablespaceScan, parse_split_record, scan_segment};
 use crate::restore::tablespaces;
 use crate::wal::FetchedWal;
-use crate::wal::wal_check::{WalDamage, OpenRecord, check_continuation, check_records};
+use crate::wal::inventory::{Inventory, SegmentRange};
+use crate::wal::wal_check::{OpenRecord, WalDamage, check_continuation, check_records};
 use crate::wal::wal_name::{Segment, WalName};
 use agent_core::pg::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
@@ -83,7 +83,12 @@ enum Absence {
 impl RecoveryPlan {
     /// Derives the recovery plan from a restore plan.
     #[must_use]
-    pub fn from_plan(plan: &RestorePlan, repository: &Repository, incarnation: &IncarnationKey, inventory: &Inventory) -> RecoveryPlan {
+    pub fn from_plan(
+        plan: &RestorePlan,
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        inventory: &Inventory,
+    ) -> RecoveryPlan {
         let ancestors = inventory
             .histories
             .get(&plan.timeline)
@@ -160,7 +165,11 @@ impl RecoveryPlan {
         let other = Segment::numbered(copy.timeline, copy.number, bytes);
         let mut fetched = repository.get_wal(incarnation, WalName::Segment(other)).await?;
         let valid_bytes = usize::try_from(copy.end.0 % bytes).unwrap_or(usize::MAX);
-        fetched.content.iter_mut().skip(valid_bytes).for_each(|byte| *byte = 0);
+        fetched
+            .content
+            .iter_mut()
+            .skip(valid_bytes)
+            .for_each(|byte| *byte = 0);
         Ok(Some(fetched))
     }
 
@@ -176,8 +185,14 @@ impl RecoveryPlan {
         content: &[u8],
         data_dir: &Path,
     ) -> Result<(), Error> {
-        self.validate_scanned(repository, segment, content, self.scan(segment, content), data_dir)
-            .await
+        self.validate_scanned(
+            repository,
+            segment,
+            content,
+            self.scan(segment, content),
+            data_dir,
+        )
+        .await
     }
 
     pub(crate) fn scan(&self, segment: Segment, content: &[u8]) -> SegmentScan {
@@ -213,11 +228,15 @@ impl RecoveryPlan {
             }
         }
         for tablespace in created {
-            tablespaces::check_replayed_creation(data_dir, tablespace.oid, &tablespace.location, self.throw_away).map_err(|why| {
-                Error::Refused {
-                    name: segment.to_string(),
-                    why,
-                }
+            tablespaces::check_replayed_creation(
+                data_dir,
+                tablespace.oid,
+                &tablespace.location,
+                self.throw_away,
+            )
+            .map_err(|why| Error::Refused {
+                name: segment.to_string(),
+                why,
             })?;
         }
         Ok(())
@@ -322,7 +341,12 @@ impl RecoveryPlan {
         let number = segment.number(self.segment_bytes.max(1));
         let of_timeline = |span: &&SegmentRange| span.timeline == segment.timeline;
         let contains_number = |span: &&SegmentRange| (span.first..=span.last).contains(&number);
-        if !self.spans.iter().filter(of_timeline).any(|span| contains_number(&span)) {
+        if !self
+            .spans
+            .iter()
+            .filter(of_timeline)
+            .any(|span| contains_number(&span))
+        {
             return Absence::OutsideHistory;
         }
         let (timeline, reach) = self.reach;
@@ -342,7 +366,7 @@ mod tests {
     use super::*;
     use crate::config::RepositoryConfig;
     use crate::wal::page_header::tests::{MIB, segment_file};
-    use crate::wal::{WalSource, WalFileContent};
+    use crate::wal::{WalFileContent, WalSource};
     use agent_core::pg::SystemId;
     use std::sync::Arc;
 
@@ -372,7 +396,9 @@ mod tests {
     #[tokio::test]
     async fn fork_segment_comes_from_next_timeline_with_tail_zeroed() {
         let config = RepositoryConfig::directory("near", "/");
-        let opened = Repository::from_store_with_config(&config, Arc::<object_store::memory::InMemory>::default()).await;
+        let opened =
+            Repository::from_store_with_config(&config, Arc::<object_store::memory::InMemory>::default())
+                .await;
         let repository = opened.expect("opens");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
         let segment = |timeline, number| Segment::numbered(TimelineId(timeline), number, MIB);
@@ -415,7 +441,10 @@ mod tests {
         let got = fetch(10).await.expect("a copy");
         assert_eq!(got.len(), content.len());
         assert_eq!(got[..valid_bytes], content[..valid_bytes]);
-        assert!(got[valid_bytes..].iter().all(|byte| *byte == 0), "WAL after the fork must be zeroed");
+        assert!(
+            got[valid_bytes..].iter().all(|byte| *byte == 0),
+            "WAL after the fork must be zeroed"
+        );
         assert_eq!(fetch(11).await, None, "the timeline ends at the fork");
     }
 
@@ -478,7 +507,7 @@ mod tests {
         let segment =
             |timeline, number| WalName::Segment(Segment::numbered(TimelineId(timeline), number, 1 << 20));
         let history = |timeline| WalName::History(TimelineId(timeline));
-        use Absence::{OutsideHistory, EndOfArchive, Unexpected};
+        use Absence::{EndOfArchive, OutsideHistory, Unexpected};
         for (name, expected, case) in [
             (segment(1, 4), Unexpected, "the first one"),
             (segment(1, 9), Unexpected, "the last one before the fork"),

@@ -8,12 +8,12 @@
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::config::RepositoryConfig;
 use crate::error::Error;
-use crate::wal::inventory::Inventory;
 use crate::format::layout::{IncarnationKey, MARKER};
-use crate::restore::restore_plan::{RestorePlan, RecoveryTarget};
-use crate::restore::recovery::RecoveryPlan;
 use crate::repository::Repository;
+use crate::restore::recovery::RecoveryPlan;
+use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
 use crate::timestamp;
+use crate::wal::inventory::Inventory;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
@@ -178,7 +178,8 @@ impl RecoverySetup<'_> {
     pub async fn hand_over(&self) -> Result<u64, Error> {
         let directory = self.data.join(HANDOVER_DIR);
         // The backup contains one if its cluster was bootstrapped from an unfinished recovery.
-        ignore_not_found(os_account::remove_dir_all(&directory)).map_err(Error::file("remove", &directory))?;
+        ignore_not_found(os_account::remove_dir_all(&directory))
+            .map_err(Error::file("remove", &directory))?;
         os_account::create_dir_all(&directory).map_err(Error::file("create", &directory))?;
         let readable = self.readable_path();
         let config = RepositoryConfig::directory(&self.config.name, readable.unwrap_or(&directory));

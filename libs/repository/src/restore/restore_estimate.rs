@@ -2,11 +2,11 @@
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
-use crate::wal::inventory::Inventory;
 use crate::format::layout::IncarnationKey;
-use crate::restore::restore_plan::{RestorePlan, RecoveryTarget};
 use crate::repository::Repository;
+use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
 use crate::timestamp;
+use crate::wal::inventory::Inventory;
 use agent_core::units::Size;
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +38,10 @@ pub struct DrillSpeed {
 ///
 /// # Errors
 /// Fails if the listing fails or a drill result is damaged.
-pub async fn latest_drill_speed(repository: &Repository, incarnation: &IncarnationKey) -> Result<Option<DrillSpeed>, Error> {
+pub async fn latest_drill_speed(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Option<DrillSpeed>, Error> {
     let drills: Vec<(String, DrillSpeed)> = repository.read_all(&incarnation.drills()).await?;
     let measured = drills
         .into_iter()
@@ -99,12 +102,20 @@ impl RestoreEstimate {
             }
             RecoveryTarget::Time(us) => {
                 let at = &us.div_euclid(1_000);
-                let covers_target = |number: &u64| archived_at_ms(plan, inventory, *number).is_some_and(|ms| ms >= *at);
-                ((first_segment..=last_reachable).find(covers_target).unwrap_or(last_reachable), Some(*at))
+                let covers_target =
+                    |number: &u64| archived_at_ms(plan, inventory, *number).is_some_and(|ms| ms >= *at);
+                (
+                    (first_segment..=last_reachable)
+                        .find(covers_target)
+                        .unwrap_or(last_reachable),
+                    Some(*at),
+                )
             }
-            RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => {
-                (plan.target_at.map_or(last_reachable, |at| inventory.segment_number(at)), None)
-            }
+            RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => (
+                plan.target_at
+                    .map_or(last_reachable, |at| inventory.segment_number(at)),
+                None,
+            ),
         };
         let last = last.clamp(first_segment, last_reachable.max(first_segment));
         let segments = last - first_segment + 1;
@@ -270,8 +281,18 @@ mod tests {
         let cases = [
             (RecoveryTarget::Latest, 9, 0, Some(minutes(10))),
             (RecoveryTarget::Immediate, 1, 8, Some(minutes(2))),
-            (RecoveryTarget::Lsn(Lsn(5 * SEGMENT_BYTES + 1)), 4, 5, Some(minutes(4))),
-            (RecoveryTarget::time_ms(minutes(7) - 1), 6, 3, Some(minutes(7) - 1)),
+            (
+                RecoveryTarget::Lsn(Lsn(5 * SEGMENT_BYTES + 1)),
+                4,
+                5,
+                Some(minutes(4)),
+            ),
+            (
+                RecoveryTarget::time_ms(minutes(7) - 1),
+                6,
+                3,
+                Some(minutes(7) - 1),
+            ),
             (RecoveryTarget::time_ms(minutes(90)), 9, 0, Some(minutes(90))),
             (RecoveryTarget::Xid(7), 9, 8, None),
             (RecoveryTarget::Name("x".to_owned()), 9, 8, None),

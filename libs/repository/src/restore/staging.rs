@@ -5,17 +5,17 @@
 
 use crate::config::RepositoryConfig;
 use crate::error::Error;
-use crate::wal::inventory::Inventory;
 use crate::format::layout::{IncarnationKey, MARKER};
-use crate::restore::restore_plan::RecoveryTarget;
-use crate::wal::read_ahead::ReadAhead;
-use crate::restore::recovery::RecoveryPlan;
 use crate::repository::Repository;
+use crate::restore::recovery::RecoveryPlan;
+use crate::restore::restore_plan::RecoveryTarget;
+use crate::restore::target_search::stops_at_record;
 use crate::store::Store;
 use crate::wal::FetchedWal;
+use crate::wal::inventory::Inventory;
+use crate::wal::read_ahead::ReadAhead;
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::RecordReader;
-use crate::restore::target_search::stops_at_record;
 use agent_core::pg::{Lsn, TimelineId};
 use std::collections::VecDeque;
 use tokio::task::JoinHandle;

@@ -74,7 +74,9 @@ fn parse_creation(record: &[u8]) -> Option<CreatedTablespace> {
 mod tests {
     use super::*;
     use crate::wal::wal_records::tests::{PAGE, SEGMENT, filler, record, wal};
-    use crate::wal::wal_records::{FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, LONG_HEADER, RMID_OFFSET};
+    use crate::wal::wal_records::{
+        FIRST_IS_CONTRECORD, LONG_HEADER, LONG_HEADER_BYTES, RMID_OFFSET, SHORT_HEADER_BYTES,
+    };
 
     fn creation(path: &str) -> Vec<u8> {
         let data = [&16_384_u32.to_le_bytes()[..], path.as_bytes(), &[0]].concat();
@@ -97,9 +99,17 @@ mod tests {
             for gap in (0..SEGMENT + PAGE).step_by(48) {
                 let (first, second) = wal(gap, &[creation(path), filler(48).remove(0)]);
                 let (found, next) = (scan_segment(&first), scan_segment(&second));
-                let finished = found.cut_off.as_ref().and_then(|begun| parse_split_record(begun, &second));
+                let finished = found
+                    .cut_off
+                    .as_ref()
+                    .and_then(|begun| parse_split_record(begun, &second));
                 cut += usize::from(finished.is_some());
-                let all: Vec<CreatedTablespace> = found.created.into_iter().chain(finished).chain(next.created).collect();
+                let all: Vec<CreatedTablespace> = found
+                    .created
+                    .into_iter()
+                    .chain(finished)
+                    .chain(next.created)
+                    .collect();
                 assert_eq!(all, [tablespace_at(path)], "behind {gap} bytes of others");
             }
             assert!(
@@ -120,10 +130,16 @@ mod tests {
             second[36..40].copy_from_slice(&u32::try_from(PAGE).expect("short").to_le_bytes());
             second[LONG_HEADER_BYTES..LONG_HEADER_BYTES + rest.len()].copy_from_slice(rest);
             let found = match visible > RMID_OFFSET {
-                true => parse_split_record(&creation[..visible], &second).into_iter().collect(),
+                true => parse_split_record(&creation[..visible], &second)
+                    .into_iter()
+                    .collect(),
                 false => scan_segment(&second).created,
             };
-            assert_eq!(found, [tablespace_at("/srv/fast")], "{visible} bytes in the first");
+            assert_eq!(
+                found,
+                [tablespace_at("/srv/fast")],
+                "{visible} bytes in the first"
+            );
         }
     }
 

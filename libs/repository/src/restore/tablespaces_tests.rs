@@ -1,13 +1,13 @@
 //! Tests backing up, restoring and verifying servers with tablespaces.
 
-use crate::backup::{BackupIdentity, BackupWriter};
 use crate::backup::backup_metadata::BackupMetadata;
+use crate::backup::tar::tests::{entry, link};
+use crate::backup::{BackupIdentity, BackupWriter};
 use crate::config::RepositoryConfig;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::tablespaces::{TablespaceMapping, TablespaceRemap, map_tablespaces, restored_sizes};
-use crate::backup::tar::tests::{entry, link};
-use crate::restore::{restore_into, restore_delta};
+use crate::restore::{restore_delta, restore_into};
 use crate::verify::verify;
 use agent_core::pg::{Lsn, SystemId};
 use std::fs;
@@ -29,7 +29,10 @@ impl Fixture {
         fs::create_dir(dir.path().join("repository")).expect("a folder");
         let config = RepositoryConfig::directory("near", dir.path().join("repository"));
         let repository = Repository::open_to_write(&config, None).await.expect("opens");
-        Fixture { folder: dir, repository }
+        Fixture {
+            folder: dir,
+            repository,
+        }
     }
 
     fn at(&self, name: &str) -> PathBuf {
@@ -123,7 +126,12 @@ impl Fixture {
         let remaps: Vec<TablespaceRemap> = backup
             .tablespaces
             .iter()
-            .map(|tablespace| TablespaceRemap::new(&tablespace.location, &self.at("spaces").join(tablespace.oid.to_string())))
+            .map(|tablespace| {
+                TablespaceRemap::new(
+                    &tablespace.location,
+                    &self.at("spaces").join(tablespace.oid.to_string()),
+                )
+            })
             .collect();
         map_tablespaces(&backup.tablespaces, &remaps).expect("placed")
     }
@@ -163,8 +171,12 @@ async fn restores_tablespaces_to_mapped_locations() {
         .collect();
     assert_eq!(known, [(16_384, 2 * PAGE as u64 + 13), (16_385, 4)]);
     let json = serde_json::to_string(&backup).expect("json");
-    assert_eq!(serde_json::from_str::<BackupMetadata>(&json).expect("read"), backup);
-    fixture.restore(&backup, &fixture.temp_mappings(&backup))
+    assert_eq!(
+        serde_json::from_str::<BackupMetadata>(&json).expect("read"),
+        backup
+    );
+    fixture
+        .restore(&backup, &fixture.temp_mappings(&backup))
         .await
         .expect("restored");
     let slow = fixture.at("spaces/16385");
@@ -188,13 +200,21 @@ async fn incremental_backup_determines_restored_tablespaces() {
     let fixture = Fixture::new().await;
     let full = fixture.full().await;
     let backup = fixture.incremental().await;
-    let oids: Vec<u32> = backup.tablespaces.iter().map(|tablespace| tablespace.oid).collect();
+    let oids: Vec<u32> = backup
+        .tablespaces
+        .iter()
+        .map(|tablespace| tablespace.oid)
+        .collect();
     assert_eq!(oids, [16_384, 16_386]);
-    assert_eq!(restored_sizes(&[&full, &backup]).1[0].bytes, full.tablespaces[0].bytes);
+    assert_eq!(
+        restored_sizes(&[&full, &backup]).1[0].bytes,
+        full.tablespaces[0].bytes
+    );
     // The restore must not remove a directory that an agent has set aside.
     let aside = fixture.at("spaces/16384/PG_17_202406281.before-restore-x");
     fs::create_dir_all(&aside).expect("a folder");
-    fixture.restore(&backup, &fixture.temp_mappings(&backup))
+    fixture
+        .restore(&backup, &fixture.temp_mappings(&backup))
         .await
         .expect("restored");
     let changed = fixture
@@ -231,7 +251,10 @@ async fn rejects_bad_mapping_before_writing() {
         "{message}"
     );
     fs::create_dir_all(fixture.at("spaces/16385/PG_17_1")).expect("a folder");
-    let message = fixture.restore(&backup, &mappings).await.expect_err("it is in use");
+    let message = fixture
+        .restore(&backup, &mappings)
+        .await
+        .expect_err("it is in use");
     assert!(message.contains("not empty"), "{message}");
     assert!(!fixture.at("spaces/16384").exists() && !fixture.at("data/pg_tblspc").exists());
     remove(&fixture.at("spaces"));
@@ -242,7 +265,8 @@ async fn rejects_bad_mapping_before_writing() {
             ..mapping.clone()
         })
         .collect();
-    fixture.restore(&backup, &inside)
+    fixture
+        .restore(&backup, &inside)
         .await
         .expect_err("in the data directory");
     fs::create_dir_all(fixture.at("data/global")).expect("a folder");
@@ -258,7 +282,10 @@ async fn rejects_bad_mapping_before_writing() {
     .await;
     let message = delta_result.expect_err("in the data directory").to_string();
     assert!(message.contains("overlaps"), "{message}");
-    assert!(fixture.at("data/global/pg_control").exists(), "nothing was touched");
+    assert!(
+        fixture.at("data/global/pg_control").exists(),
+        "nothing was touched"
+    );
 }
 
 #[tokio::test]
@@ -269,7 +296,9 @@ async fn detects_damage_in_a_tablespace() {
     let verified = verify(&fixture.repository, &incarnation, None, Some("full"), |_, _| {});
     let verified = verified.await.expect("is read");
     assert_eq!((verified.backups, verified.tablespaces), (1, 2));
-    let part = fixture.at("repository").join(Fixture::incarnation().part("full", 0));
+    let part = fixture
+        .at("repository")
+        .join(Fixture::incarnation().part("full", 0));
     let mut bytes = fs::read(&part).expect("a part");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -281,10 +310,14 @@ async fn detects_damage_in_a_tablespace() {
             .iter()
             .any(|finding| finding.key == Fixture::incarnation().part("full", 0))
     );
-    fixture.restore(&backup, &fixture.temp_mappings(&backup))
+    fixture
+        .restore(&backup, &fixture.temp_mappings(&backup))
         .await
         .expect_err("damaged");
-    assert!(!fixture.at("data/global/pg_control").exists(), "it cannot be started");
+    assert!(
+        !fixture.at("data/global/pg_control").exists(),
+        "it cannot be started"
+    );
 }
 
 #[tokio::test]

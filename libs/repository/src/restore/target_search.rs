@@ -4,13 +4,15 @@
 //! backup before a transaction or restore point, and the timeline of a target before a failover. If recovery ends
 //! before its target timeline begins, PostgreSQL writes a history in which that timeline ends before it starts.
 
-use crate::restore::abandoned::{TimelineNote, check_timeline};
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::error::Error;
-use crate::wal::inventory::{Inventory, SegmentRange};
 use crate::format::layout::IncarnationKey;
-use crate::restore::restore_plan::{RestorePlan, RecoveryTarget, PlanError, RestoreRequest, plan_with_location};
 use crate::repository::Repository;
+use crate::restore::abandoned::{TimelineNote, check_timeline};
+use crate::restore::restore_plan::{
+    PlanError, RecoveryTarget, RestorePlan, RestoreRequest, plan_with_location,
+};
+use crate::wal::inventory::{Inventory, SegmentRange};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::{RecordReader, main_data, record_type, xid};
 use agent_core::pg::{Lsn, TimelineId};
@@ -125,11 +127,15 @@ pub async fn check_commit_after_target(
     matches!(later, Ok(None)).then(|| PlanError::TargetNotArchived {
         target: crate::timestamp::show_briefly(at),
         reach: plan.reach.clone(),
-        until: plan.reach_ms.map(crate::timestamp::format_millis).unwrap_or_default(),
+        until: plan
+            .reach_ms
+            .map(crate::timestamp::format_millis)
+            .unwrap_or_default(),
     })
 }
 
-pub(crate) type ReadSegment<'a> = dyn Fn(Segment) -> BoxFuture<'a, Result<Option<Vec<u8>>, Error>> + Sync + 'a;
+pub(crate) type ReadSegment<'a> =
+    dyn Fn(Segment) -> BoxFuture<'a, Result<Option<Vec<u8>>, Error>> + Sync + 'a;
 
 /// Searches for the target. Returns `None` if its location cannot affect the plan.
 pub(crate) async fn locate(
@@ -152,9 +158,12 @@ pub(crate) async fn locate(
         return Ok(None);
     };
     let candidates = complete_backups(backups, inventory).into_iter();
-    let candidates: Vec<&BackupMetadata> = candidates.filter(|entry| entry.can_reach(inventory, to)).collect();
+    let candidates: Vec<&BackupMetadata> = candidates
+        .filter(|entry| entry.can_reach(inventory, to))
+        .collect();
     let oldest = candidates.iter().min_by_key(|entry| entry.start);
-    let spans = oldest.and_then(|oldest| inventory.recovery_ranges(oldest.start_timeline(inventory), oldest.start, to));
+    let spans = oldest
+        .and_then(|oldest| inventory.recovery_ranges(oldest.start_timeline(inventory), oldest.start, to));
     let Some(spans) = spans else {
         return Ok(None);
     };
@@ -224,9 +233,14 @@ impl TargetSearch<'_, '_> {
     }
 
     /// Scans the WAL before `end` for the target, newest segment first, until `is_enough` returns true.
-    async fn scan_backward(&self, end: Lsn, mut is_enough: impl FnMut(u64, SegmentMatch) -> bool) -> Result<(), Error> {
+    async fn scan_backward(
+        &self,
+        end: Lsn,
+        mut is_enough: impl FnMut(u64, SegmentMatch) -> bool,
+    ) -> Result<(), Error> {
         let bytes = self.inventory.segment_bytes.max(1);
-        let concurrency = usize::try_from((MAX_READ_AHEAD_BYTES / bytes).clamp(1, MAX_READ_AHEAD_SEGMENTS)).unwrap_or(1);
+        let concurrency =
+            usize::try_from((MAX_READ_AHEAD_BYTES / bytes).clamp(1, MAX_READ_AHEAD_SEGMENTS)).unwrap_or(1);
         let segments = self.segments_backward_from(self.inventory.segment_number(end));
         let reading = segments
             .into_iter()
@@ -360,7 +374,11 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn commit(xid: u32, ms: i64) -> Vec<u8> {
-        let mut record = record(RM_XACT_ID, COMMIT | 0x80, &[&pg_timestamp(ms)[..], &[1; 40]].concat());
+        let mut record = record(
+            RM_XACT_ID,
+            COMMIT | 0x80,
+            &[&pg_timestamp(ms)[..], &[1; 40]].concat(),
+        );
         record[4..8].copy_from_slice(&xid.to_le_bytes());
         record
     }
@@ -428,7 +446,11 @@ pub(crate) mod tests {
     }
 
     impl Fixture {
-        async fn locate_target(&self, target: &RecoveryTarget, timeline: Option<u32>) -> Option<(u32, Option<u64>)> {
+        async fn locate_target(
+            &self,
+            target: &RecoveryTarget,
+            timeline: Option<u32>,
+        ) -> Option<(u32, Option<u64>)> {
             let request = RestoreRequest {
                 target,
                 backup: None,
@@ -471,7 +493,9 @@ pub(crate) mod tests {
     async fn duplicate_restore_point_resolves_to_first_after_backup() {
         let mut fixture = fixture();
         fixture.backups.retain(|entry| entry.id == "old");
-        let located = fixture.locate_target(&RecoveryTarget::Name("nightly".to_owned()), None).await;
+        let located = fixture
+            .locate_target(&RecoveryTarget::Name("nightly".to_owned()), None)
+            .await;
         assert_eq!(located, Some((1, Some(3))), "the server stops there");
     }
 
@@ -496,7 +520,10 @@ pub(crate) mod tests {
                 spans: spans.clone().expect("a line"),
                 target: &target,
             };
-            let later = search.find_stop_before(Lsn(u64::MAX)).await.expect("nothing fails");
+            let later = search
+                .find_stop_before(Lsn(u64::MAX))
+                .await
+                .expect("nothing fails");
             assert_eq!(later.is_some(), has_later_commit, "{ms}");
         }
     }
@@ -515,19 +542,27 @@ pub(crate) mod tests {
             (RecoveryTarget::Lsn(Lsn(5 * BYTES + BYTES / 2)), (2, None)),
             (RecoveryTarget::Lsn(Lsn(5 * BYTES + BYTES / 2 - 1)), (2, None)),
         ] {
-            assert_eq!(fixture.locate_target(&target, None).await, Some(found), "{target:?}");
-            assert_eq!(fixture.locate_target(&target, Some(2)).await, None, "the operator's choice");
+            assert_eq!(
+                fixture.locate_target(&target, None).await,
+                Some(found),
+                "{target:?}"
+            );
+            assert_eq!(
+                fixture.locate_target(&target, Some(2)).await,
+                None,
+                "the operator's choice"
+            );
         }
         // Nothing of timeline 2 is archived yet.
         fixture.inventory.segments.remove(&TimelineId(2));
         fixture.backups.truncate(2);
-        let before = fixture.locate_target(&RecoveryTarget::time_ms(4 * MINUTE), None).await;
-        assert_eq!(
-            before,
-            Some((1, Some(4))),
-            "a commit follows {half} ms later"
-        );
-        let unknown = fixture.locate_target(&RecoveryTarget::time_ms(4 * MINUTE + half), None).await;
+        let before = fixture
+            .locate_target(&RecoveryTarget::time_ms(4 * MINUTE), None)
+            .await;
+        assert_eq!(before, Some((1, Some(4))), "a commit follows {half} ms later");
+        let unknown = fixture
+            .locate_target(&RecoveryTarget::time_ms(4 * MINUTE + half), None)
+            .await;
         assert_eq!(unknown, Some((2, None)));
     }
 }

@@ -1,6 +1,6 @@
 //! Extracts an archive on a dedicated thread, while the following parts are fetched, decompressed and verified.
 
-use crate::backup::tar::{Visitor, TarParser};
+use crate::backup::tar::{TarParser, Visitor};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -122,7 +122,15 @@ mod tests {
     fn pausing_visitor(fails: bool) -> (PausingVisitor, blocking::Receiver<()>, blocking::Sender<()>) {
         let (begun, begins) = blocking::channel();
         let (proceed_sender, proceed) = blocking::channel();
-        (PausingVisitor { begun, proceed, fails }, begins, proceed_sender)
+        (
+            PausingVisitor {
+                begun,
+                proceed,
+                fails,
+            },
+            begins,
+            proceed_sender,
+        )
     }
 
     /// Returns an archive of `count` empty files, without the end marker.
@@ -169,6 +177,9 @@ mod tests {
         }
         proceed_sender.send(()).expect("it waits");
         dropping.join().expect("dropped");
-        assert!(begins.recv_timeout(TIMEOUT).is_err(), "the second was never begun");
+        assert!(
+            begins.recv_timeout(TIMEOUT).is_err(),
+            "the second was never begun"
+        );
     }
 }

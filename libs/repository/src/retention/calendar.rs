@@ -38,8 +38,18 @@ mod tests {
     fn numbers_periods_consecutively() {
         let at = |text: &str| parse(text).expect("a time");
         for (period, a, b, apart) in [
-            (CalendarPeriod::Day, "2026-11-21 00:00Z", "2026-11-21 23:59:59Z", 0),
-            (CalendarPeriod::Day, "2026-11-21 23:59:59Z", "2026-11-22 00:00Z", 1),
+            (
+                CalendarPeriod::Day,
+                "2026-11-21 00:00Z",
+                "2026-11-21 23:59:59Z",
+                0,
+            ),
+            (
+                CalendarPeriod::Day,
+                "2026-11-21 23:59:59Z",
+                "2026-11-22 00:00Z",
+                1,
+            ),
             // The 16th of November 2026 is a Monday.
             (CalendarPeriod::Week, "2026-11-16 00:00Z", "2026-11-22 23:59Z", 0),
             (CalendarPeriod::Week, "2026-11-15 23:59Z", "2026-11-16 00:00Z", 1),

@@ -4,10 +4,10 @@
 use super::*;
 use crate::backup::backup_metadata::tests::entry;
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
+use crate::restore::restore_plan::{RecoveryTarget, plan};
+use crate::retention::pins::{DrillProof, Pin};
 use crate::wal::inventory::tests::MIB;
 use crate::wal::inventory::{Inventory, SegmentRange};
-use crate::retention::pins::{Pin, DrillProof};
-use crate::restore::restore_plan::{RecoveryTarget, plan};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,11 +89,7 @@ impl SimulatedCluster {
         let at = (self.timeline, self.number);
         self.completed_ms.insert(at, self.now_ms);
         if !self.rng.one_in(40) {
-            let delay_hours = if self.rng.one_in(20) {
-                self.rng.roll(30)
-            } else {
-                0
-            };
+            let delay_hours = if self.rng.one_in(20) { self.rng.roll(30) } else { 0 };
             let stored = self.now_ms + i64::try_from(delay_hours).expect("small") * HOUR;
             self.inventory.segments.entry(at.0).or_default().insert(at.1);
             self.inventory.written_ms.insert(at, stored);
@@ -141,7 +137,8 @@ impl SimulatedCluster {
                     .end_of(timeline)
                     .is_some_and(|end| number * MIB + 500 < end.0)
             });
-            let recovery_timeline: Vec<TimelineId> = later.map(|later| later.timeline).chain([timeline]).collect();
+            let recovery_timeline: Vec<TimelineId> =
+                later.map(|later| later.timeline).chain([timeline]).collect();
             let recovery_timeline = recovery_timeline[self.rng.roll(recovery_timeline.len() as u64) as usize];
             self.begin_timeline(recovery_timeline, number);
         }
@@ -246,7 +243,11 @@ impl SimulatedCluster {
 }
 
 /// Returns the segments that can be replayed from `entry` along `timeline`. This is a naive reference implementation.
-fn replayable(entry: &BackupMetadata, inventory: &Inventory, timeline: TimelineId) -> BTreeSet<(TimelineId, u64)> {
+fn replayable(
+    entry: &BackupMetadata,
+    inventory: &Inventory,
+    timeline: TimelineId,
+) -> BTreeSet<(TimelineId, u64)> {
     let mut found = BTreeSet::new();
     if !entry.can_reach(inventory, timeline) {
         return found;
@@ -270,7 +271,11 @@ fn replayable(entry: &BackupMetadata, inventory: &Inventory, timeline: TimelineI
 /// Each complete backup, with the segments that can be replayed from it.
 type RecoveryPaths<'a> = Vec<(&'a BackupMetadata, BTreeSet<(TimelineId, u64)>)>;
 
-fn recovery_paths<'a>(backups: &'a [BackupMetadata], inventory: &Inventory, timeline: TimelineId) -> RecoveryPaths<'a> {
+fn recovery_paths<'a>(
+    backups: &'a [BackupMetadata],
+    inventory: &Inventory,
+    timeline: TimelineId,
+) -> RecoveryPaths<'a> {
     complete_backups(backups, inventory)
         .into_iter()
         .map(|entry| (entry, replayable(entry, inventory, timeline)))
@@ -279,7 +284,8 @@ fn recovery_paths<'a>(backups: &'a [BackupMetadata], inventory: &Inventory, time
 
 /// Returns the backups from which recovery can reach the end of segment `at`.
 fn restorable<'a>(paths: &RecoveryPaths<'a>, at: (TimelineId, u64)) -> Vec<&'a BackupMetadata> {
-    paths.iter()
+    paths
+        .iter()
         .filter(|(entry, _)| entry.stop.0 <= (at.1 + 1) * MIB)
         .filter(|(_, segments)| segments.contains(&at))
         .map(|(entry, _)| *entry)
@@ -296,7 +302,10 @@ fn check_seed(seed: u64) {
 
     // A kept backup that was restorable is still restorable.
     let before = complete_backups(&cluster.backups, &cluster.inventory);
-    let after: BTreeSet<&str> = complete_backups(&kept, &remaining_wal).iter().map(|it| it.id.as_str()).collect();
+    let after: BTreeSet<&str> = complete_backups(&kept, &remaining_wal)
+        .iter()
+        .map(|it| it.id.as_str())
+        .collect();
     for entry in &before {
         let is_kept = kept.iter().any(|it| it.id == entry.id);
         assert!(
@@ -365,7 +374,13 @@ fn check_seed(seed: u64) {
             .number(MIB);
         for number in from.stop.0 / MIB..=to {
             let target = RecoveryTarget::Lsn(Lsn((number * MIB).max(from.stop.0)));
-            let planned = plan(&kept, &remaining_wal, &target, Some(&from.id), Some(window.timeline));
+            let planned = plan(
+                &kept,
+                &remaining_wal,
+                &target,
+                Some(&from.id),
+                Some(window.timeline),
+            );
             assert!(
                 planned.is_ok(),
                 "{}",
@@ -392,7 +407,8 @@ fn check_seed(seed: u64) {
         "{}",
         message(format!("{:?}", again.expired))
     );
-    let missing_segments = |inventory: &Inventory| -> u64 { inventory.wal_gaps().iter().map(|gap| gap.segments).sum() };
+    let missing_segments =
+        |inventory: &Inventory| -> u64 { inventory.wal_gaps().iter().map(|gap| gap.segments).sum() };
     assert!(
         missing_segments(&remaining_wal) <= missing_segments(&cluster.inventory),
         "{}",

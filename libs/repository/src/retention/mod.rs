@@ -28,5 +28,7 @@ mod histories_tests;
 mod situations_tests;
 
 pub use policy::{RetentionPeriod, RetentionPolicy};
-pub use selection::{ExpiredWal, ExpiredBackup, RetentionInput, KeptBackup, KeepReason, RetentionDecision, decide};
+pub use selection::{
+    ExpiredBackup, ExpiredWal, KeepReason, KeptBackup, RetentionDecision, RetentionInput, decide,
+};
 pub use window::{RestoreWindow, windows};

@@ -1,8 +1,8 @@
 //! Pins and successful restore drills, both of which make retention keep a backup.
 
+use crate::error::Error;
 use crate::format::cipher::random_name;
 use crate::format::envelope::Kind;
-use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,10 @@ pub async fn pins(repository: &Repository, incarnation: &IncarnationKey) -> Resu
 ///
 /// # Errors
 /// Fails if the listing fails or a drill result is damaged.
-pub async fn drill_proofs(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<DrillProof>, Error> {
+pub async fn drill_proofs(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<DrillProof>, Error> {
     let succeeded = drills(repository, incarnation)
         .await?
         .into_iter()
@@ -72,7 +75,10 @@ pub async fn drill_proofs(repository: &Repository, incarnation: &IncarnationKey)
 }
 
 /// Returns each drill result with its object key.
-pub(crate) async fn drills(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<(String, DrillSummary)>, Error> {
+pub(crate) async fn drills(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<(String, DrillSummary)>, Error> {
     repository.read_all(&incarnation.drills()).await
 }
 
@@ -85,7 +91,8 @@ pub async fn pin(repository: &Repository, incarnation: &IncarnationKey, pin: &Pi
         name: format!("could not pin backup \"{}\"", pin.backup),
         why: why.to_owned(),
     };
-    let missing_backup = || refused("the backup is being deleted or does not exist; see \"pgctl backup list\"");
+    let missing_backup =
+        || refused("the backup is being deleted or does not exist; see \"pgctl backup list\"");
     let backup_exists = async || match repository.header(&incarnation.backup(&pin.backup)).await {
         Ok(_) => Ok(true),
         Err(error) if error.is_missing() => Ok(false),
@@ -99,7 +106,9 @@ pub async fn pin(repository: &Repository, incarnation: &IncarnationKey, pin: &Pi
         .create_json(key.clone(), Kind::Pin, &pin.backup, pin)
         .await?;
     // Retention creates its marker before it checks for pins, so at least one of the two sees the other.
-    let is_being_deleted = repository.exists(&incarnation.deletion_marker(&pin.backup)).await?;
+    let is_being_deleted = repository
+        .exists(&incarnation.deletion_marker(&pin.backup))
+        .await?;
     if is_being_deleted || !backup_exists().await? {
         repository.delete(&key).await?;
         return Err(missing_backup());
@@ -108,7 +117,12 @@ pub async fn pin(repository: &Repository, incarnation: &IncarnationKey, pin: &Pi
 }
 
 /// Removes the ordinary pins of a backup, or its legal holds if `hold` is set. Returns the number removed.
-pub async fn unpin(repository: &Repository, incarnation: &IncarnationKey, backup: &str, hold: bool) -> Result<usize, Error> {
+pub async fn unpin(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backup: &str,
+    hold: bool,
+) -> Result<usize, Error> {
     let mut removed = 0;
     let all: Vec<(String, Pin)> = repository.read_all(&incarnation.pin(backup, "")).await?;
     for (key, pin) in all {

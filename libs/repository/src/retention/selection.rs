@@ -3,8 +3,8 @@
 use super::calendar::CalendarPeriod;
 use super::policy::RetentionPolicy;
 use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
+use crate::retention::pins::{DrillProof, Pin};
 use crate::wal::inventory::{Inventory, SegmentRange, ranges_from_numbers};
-use crate::retention::pins::{Pin, DrillProof};
 use agent_core::pg::TimelineId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -197,8 +197,12 @@ impl Selector<'_> {
             .copied()
             .filter(|entry| self.is_in_current_history(entry))
             .collect();
-        let newer_than =
-            |full: &BackupMetadata| current_fulls.iter().filter(|entry| entry.ended_ms > full.ended_ms).count();
+        let newer_than = |full: &BackupMetadata| {
+            current_fulls
+                .iter()
+                .filter(|entry| entry.ended_ms > full.ended_ms)
+                .count()
+        };
         let later = self
             .input
             .successors
@@ -367,7 +371,8 @@ impl Selector<'_> {
             horizon = Some(horizon.unwrap_or(entry.begun_ms).min(entry.begun_ms));
             for timeline in inventory.timelines().into_iter().chain([entry.timeline]) {
                 if entry.can_reach(inventory, timeline) {
-                    let ranges = inventory.recovery_ranges(entry.start_timeline(inventory), entry.start, timeline);
+                    let ranges =
+                        inventory.recovery_ranges(entry.start_timeline(inventory), entry.start, timeline);
                     needed.extend(ranges.into_iter().flatten());
                 }
             }

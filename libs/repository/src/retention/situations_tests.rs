@@ -3,9 +3,9 @@
 use super::*;
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::backup::backup_metadata::tests::entry;
+use crate::retention::pins::{DrillProof, Pin};
 use crate::wal::inventory::Inventory;
 use crate::wal::inventory::tests::{MIB, inventory_with};
-use crate::retention::pins::{Pin, DrillProof};
 use agent_core::pg::TimelineId;
 
 const HOUR: i64 = 3_600_000;
@@ -266,7 +266,10 @@ fn chain_counts_once_and_is_kept_complete() {
         incremental("i4", "i3", 60),
     ];
     let fixture = Fixture::new(70, backups.clone());
-    assert_eq!(fixture.outcome(&last(1)), ("f2 i3 i4".to_owned(), vec![(1, 0, 39)]));
+    assert_eq!(
+        fixture.outcome(&last(1)),
+        ("f2 i3 i4".to_owned(), vec![(1, 0, 39)])
+    );
     assert_eq!(fixture.outcome(&last(2)).0, "f1 i1 i2 f2 i3 i4");
     // At hour 70, a 35-hour window starts at hour 35. It is restored from i2, which needs its ancestors.
     let (kept, wal) = fixture.outcome(&within("35h"));
@@ -397,7 +400,10 @@ fn nothing_expires_without_a_complete_backup() {
 fn keeps_wal_archived_after_window_began() {
     let mut fixture = week();
     // A standby archived an old segment late.
-    fixture.inventory.written_ms.insert((TimelineId(1), 3), 160 * HOUR);
+    fixture
+        .inventory
+        .written_ms
+        .insert((TimelineId(1), 3), 160 * HOUR);
     let (_, wal) = fixture.outcome(&last(1));
     assert_eq!(wal, [(1, 0, 2), (1, 4, 153)]);
 }

@@ -1,13 +1,13 @@
 //! Records which incarnation replaced another in a major upgrade, so that one retention policy covers both.
 
 use crate::backup::backup_metadata::{BackupMetadata, chain, readable_backups};
-use crate::format::envelope::Kind;
 use crate::error::Error;
-use crate::wal::inventory::Inventory;
+use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
-use crate::wal::listing::inventory_for;
 use crate::owner::owner;
 use crate::repository::Repository;
+use crate::wal::inventory::Inventory;
+use crate::wal::listing::inventory_for;
 use serde::{Deserialize, Serialize};
 
 /// How long the old servers may still archive after the upgrade has finished.
@@ -24,7 +24,12 @@ struct Successor {
 ///
 /// # Errors
 /// The store does not accept the record.
-pub async fn supersede(repository: &Repository, old: &IncarnationKey, new: &IncarnationKey, at_ms: i64) -> Result<(), Error> {
+pub async fn supersede(
+    repository: &Repository,
+    old: &IncarnationKey,
+    new: &IncarnationKey,
+    at_ms: i64,
+) -> Result<(), Error> {
     let successor = Successor {
         cluster: new.cluster().to_owned(),
         incarnation: new.incarnation().to_owned(),
@@ -37,7 +42,10 @@ pub async fn supersede(repository: &Repository, old: &IncarnationKey, new: &Inca
 }
 
 /// The record of `incarnation`, unless a third cluster has taken `incarnation` over since, as after a restore of the old version.
-async fn successor(repository: &Repository, incarnation: &IncarnationKey) -> Result<Option<Successor>, Error> {
+async fn successor(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Option<Successor>, Error> {
     let record = match repository.read_json::<Successor>(&incarnation.successor()).await {
         Err(error) if error.is_missing() => return Ok(None),
         record => record?,
@@ -48,14 +56,21 @@ async fn successor(repository: &Repository, incarnation: &IncarnationKey) -> Res
     else {
         return Ok(Some(record));
     };
-    let next = owner(repository, &IncarnationKey::from_parts(&record.cluster, &record.incarnation)).await?;
+    let next = owner(
+        repository,
+        &IncarnationKey::from_parts(&record.cluster, &record.incarnation),
+    )
+    .await?;
     Ok(next
         .is_some_and(|(_, it)| it.cluster_id == later.cluster_id)
         .then_some(record))
 }
 
 /// Returns the incarnations that replaced `incarnation`, oldest first.
-pub(crate) async fn successors(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<IncarnationKey>, Error> {
+pub(crate) async fn successors(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<IncarnationKey>, Error> {
     let mut found: Vec<IncarnationKey> = Vec::new();
     loop {
         let last = found.last().unwrap_or(incarnation);
@@ -75,12 +90,17 @@ pub(crate) async fn successors(repository: &Repository, incarnation: &Incarnatio
 ///
 /// # Errors
 /// Fails if the store is unavailable or a record is damaged.
-pub async fn predecessors(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<IncarnationKey>, Error> {
+pub async fn predecessors(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<IncarnationKey>, Error> {
     let without_version = |name: &&str| -> Option<usize> {
         let (rest, version) = name.rsplit_once('-')?;
         (!rest.is_empty() && version.parse::<u32>().is_ok()).then_some(rest.len())
     };
-    let names = std::iter::successors(Some(incarnation.cluster()), |name| Some(&name[..without_version(name)?]));
+    let names = std::iter::successors(Some(incarnation.cluster()), |name| {
+        Some(&name[..without_version(name)?])
+    });
     let mut found = Vec::new();
     for name in names.collect::<Vec<_>>() {
         for other in repository.incarnations(name).await? {
@@ -132,7 +152,9 @@ mod tests {
 
     #[tokio::test]
     async fn predecessors_are_found_across_renames_and_only_by_their_records() {
-        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let repository = Repository::from_store(Arc::new(InMemory::new()))
+            .await
+            .expect("opens");
         let lines = [
             ("db", "1"),
             ("db-17", "2"),
@@ -153,8 +175,13 @@ mod tests {
     #[tokio::test]
     async fn a_predecessor_that_another_cluster_took_over_no_longer_belongs_to_the_successor() {
         use crate::owner::{Owner, foreign_owner, take_over};
-        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
-        let (old, new) = (IncarnationKey::from_parts("db", "1"), IncarnationKey::from_parts("db", "2"));
+        let repository = Repository::from_store(Arc::new(InMemory::new()))
+            .await
+            .expect("opens");
+        let (old, new) = (
+            IncarnationKey::from_parts("db", "1"),
+            IncarnationKey::from_parts("db", "2"),
+        );
         let assign = async |incarnation: &IncarnationKey, id: &str, at_ms| {
             let cluster_id = id.to_owned();
             take_over(&repository, incarnation, &Owner { cluster_id, at_ms })

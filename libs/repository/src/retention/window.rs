@@ -31,7 +31,9 @@ pub fn windows(backups: &[BackupMetadata], inventory: &Inventory) -> Vec<Restore
     let mut found: Vec<RestoreWindow> = Vec::new();
     for timeline in &timelines {
         let mut timeline_windows: Vec<RestoreWindow> = Vec::new();
-        let reaching = restorable.iter().filter(|entry| entry.can_reach(inventory, *timeline));
+        let reaching = restorable
+            .iter()
+            .filter(|entry| entry.can_reach(inventory, *timeline));
         for entry in reaching {
             let spans = inventory.recovery_ranges(entry.start_timeline(inventory), entry.start, *timeline);
             let Some(reach) = spans.and_then(|spans| inventory.last_reachable_segment(&spans)) else {
@@ -62,7 +64,12 @@ pub fn windows(backups: &[BackupMetadata], inventory: &Inventory) -> Vec<Restore
 
 /// Returns whether recovery from `entry` can replay `timeline` through segment `reach` and continue on a later
 /// timeline.
-fn continues_on_later_timeline(entry: &BackupMetadata, inventory: &Inventory, timeline: TimelineId, reach: u64) -> bool {
+fn continues_on_later_timeline(
+    entry: &BackupMetadata,
+    inventory: &Inventory,
+    timeline: TimelineId,
+    reach: u64,
+) -> bool {
     let later = inventory.histories.keys().filter(|later| **later != timeline);
     later
         .filter(|later| entry.can_reach(inventory, **later))
@@ -71,6 +78,9 @@ fn continues_on_later_timeline(entry: &BackupMetadata, inventory: &Inventory, ti
             let covers = spans
                 .iter()
                 .any(|span| span.timeline == timeline && span.last != u64::MAX && span.last >= reach);
-            covers && inventory.last_reachable_segment(&spans).is_some_and(|(end, _)| end != timeline)
+            covers
+                && inventory
+                    .last_reachable_segment(&spans)
+                    .is_some_and(|(end, _)| end != timeline)
         })
 }

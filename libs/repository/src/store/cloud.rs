@@ -11,7 +11,10 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, RetryConfig};
 
 /// Builds a client for a cloud store, with `timeout` as the request timeout. Sends no request.
-pub(crate) fn connect(location: StoreLocation<'_>, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+pub(crate) fn connect(
+    location: StoreLocation<'_>,
+    timeout: Duration,
+) -> Result<Arc<dyn ObjectStore>, String> {
     match location {
         StoreLocation::Directory(path) => Err(format!("{} is a directory", path.display())),
         #[cfg(feature = "s3")]
@@ -74,7 +77,10 @@ fn gcs_client(gcs: &crate::store::bucket::Gcs, timeout: Duration) -> Result<Arc<
 }
 
 #[cfg(feature = "azure")]
-fn azure_client(azure: &crate::store::bucket::Azure, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+fn azure_client(
+    azure: &crate::store::bucket::Azure,
+    timeout: Duration,
+) -> Result<Arc<dyn ObjectStore>, String> {
     let mut builder = object_store::azure::MicrosoftAzureBuilder::from_env()
         .with_container_name(&azure.container)
         .with_account(&azure.account)

@@ -78,7 +78,11 @@ impl FaultyStore {
     }
 
     /// Returns a store that never fails, and delays each read or write and each listed entry.
-    pub(crate) fn slow(inner: &Arc<InMemory>, call_latency: Duration, list_latency: Duration) -> Arc<FaultyStore> {
+    pub(crate) fn slow(
+        inner: &Arc<InMemory>,
+        call_latency: Duration,
+        list_latency: Duration,
+    ) -> Arc<FaultyStore> {
         Arc::new(FaultyStore {
             inner: Arc::clone(inner),
             calls_left: Arc::new(AtomicU64::new(u64::MAX)),
@@ -145,7 +149,11 @@ impl ObjectStore for FaultyStore {
         } else {
             Err(FaultyStore::killed())
         };
-        if succeeds { result } else { Err(FaultyStore::killed()) }
+        if succeeds {
+            result
+        } else {
+            Err(FaultyStore::killed())
+        }
     }
 
     async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {

@@ -145,16 +145,18 @@ mod tests {
             hung.push(unblock);
             let limiter = limiter.clone();
             waits.push(tokio::spawn(async move {
-                limiter
-                    .run(SHORT, async move { unblocked.await.is_ok() })
-                    .await
+                limiter.run(SHORT, async move { unblocked.await.is_ok() }).await
             }));
         }
         for wait in waits {
             assert_eq!(wait.await.expect("ends"), Err(IoTimeoutError::TimedOut));
         }
         let refused = limiter.run(Duration::from_secs(3600), async {}).await;
-        assert_eq!(refused, Err(IoTimeoutError::Unresponsive(MAX_CALLS)), "the call must fail immediately");
+        assert_eq!(
+            refused,
+            Err(IoTimeoutError::Unresponsive(MAX_CALLS)),
+            "the call must fail immediately"
+        );
         for unblock in hung {
             unblock.send(()).expect("it waits");
         }
@@ -173,7 +175,10 @@ mod tests {
         let path = Path::new("/hangs");
         let first = probe_directory(path, SHORT, move || unblocked.recv().is_ok()).await;
         assert_eq!(first, Err(IoTimeoutError::TimedOut));
-        assert_eq!(probe_directory(path, SHORT, || true).await, Err(IoTimeoutError::Unresponsive(1)));
+        assert_eq!(
+            probe_directory(path, SHORT, || true).await,
+            Err(IoTimeoutError::Unresponsive(1))
+        );
         unblock.send(()).expect("it waits");
         let mut again = probe_directory(path, SHORT, || true).await;
         while again.is_err() {

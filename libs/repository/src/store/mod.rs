@@ -9,16 +9,15 @@ pub(super) mod faulty_store;
 pub(super) mod io_timeout;
 pub(super) mod permissions;
 
-use crate::store::cloud;
-use crate::config::{StoreLocation, RepositoryConfig};
+use crate::config::{RepositoryConfig, StoreLocation};
 use crate::error::Error;
-use crate::store::io_timeout::{IoTimeoutError, CallLimiter, probe_directory};
-use crate::store::permissions::InheritedPermissions;
 use bytes::Bytes;
 use futures::StreamExt;
+use io_timeout::{CallLimiter, IoTimeoutError, probe_directory};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
+use permissions::InheritedPermissions;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,9 +92,10 @@ impl Store {
             StoreLocation::Directory(path) => {
                 let dir = path.clone();
                 let probed = probe_directory(path, CALL_TIMEOUT, move || open_directory(&dir)).await;
-                let opened =
-                    probed.map_err(|why| timeout_error(&config.name, "open", path.display(), why, CALL_TIMEOUT))?;
-                let mut store = Store::from_object_store(&config.name, Arc::new(opened.map_err(config_error)?));
+                let opened = probed
+                    .map_err(|why| timeout_error(&config.name, "open", path.display(), why, CALL_TIMEOUT))?;
+                let mut store =
+                    Store::from_object_store(&config.name, Arc::new(opened.map_err(config_error)?));
                 store.limiter = Some(CallLimiter::new());
                 if config.inherit_permissions {
                     store.inherited = InheritedPermissions::from_repository(path).ok().map(Arc::new);
@@ -103,7 +103,10 @@ impl Store {
                 Ok(store)
             }
             remote => {
-                let mut store = Store::from_object_store(&config.name, cloud::connect(remote, READ_REQUEST_TIMEOUT).map_err(config_error)?);
+                let mut store = Store::from_object_store(
+                    &config.name,
+                    cloud::connect(remote, READ_REQUEST_TIMEOUT).map_err(config_error)?,
+                );
                 store.writer = cloud::connect(remote, WRITE_REQUEST_TIMEOUT).map_err(config_error)?;
                 store.remote = true;
                 Ok(store)
@@ -178,7 +181,9 @@ impl Store {
                         return Ok(CreateOutcome::Exists);
                     }
                     match self.get(key).await? {
-                        Some(existing) if may_have_written && existing == object => return Ok(CreateOutcome::New),
+                        Some(existing) if may_have_written && existing == object => {
+                            return Ok(CreateOutcome::New);
+                        }
                         Some(_) => return Ok(CreateOutcome::Exists),
                         // S3 returns the same error for concurrent requests, and expects a retry.
                         None => error,
@@ -436,7 +441,10 @@ mod tests {
             FaultyStore::slow(&inner, Duration::ZERO, CALL_TIMEOUT * 2 / 3),
         );
         assert_eq!(slow.list("a").await.expect("lists").len(), 5);
-        let too_slow = Store::from_object_store("slow", FaultyStore::slow(&inner, Duration::ZERO, CALL_TIMEOUT * 2));
+        let too_slow = Store::from_object_store(
+            "slow",
+            FaultyStore::slow(&inner, Duration::ZERO, CALL_TIMEOUT * 2),
+        );
         assert!(matches!(too_slow.list("a").await, Err(Error::Timeout { .. })));
     }
 }

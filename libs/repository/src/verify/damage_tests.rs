@@ -2,17 +2,17 @@
 
 use super::*;
 use crate::adoption::adopt;
+use crate::backup::tar;
 use crate::backup::{BackupIdentity, BackupWriter};
 use crate::config::RepositoryConfig;
 use crate::dump::{Dump, DumpWriter};
-use crate::retention::expiry::expire;
 use crate::format::keys::is_key_of;
 use crate::format::rekey::rekey;
-use crate::retention::{RetentionPeriod, RetentionPolicy};
 use crate::inspect::inspect;
-use crate::backup::tar;
-use crate::wal::{WalSource, WalFileContent};
+use crate::retention::expiry::expire;
+use crate::retention::{RetentionPeriod, RetentionPolicy};
 use crate::wal::wal_name::{Segment, WalName};
+use crate::wal::{WalFileContent, WalSource};
 use crate::{Secret, wal::page_header};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use std::fs;
@@ -62,7 +62,10 @@ impl Fixture {
             repositories,
         };
         for repository in &fixture.repositories {
-            let repository = repository.with_wal_data_key(&incarnation()).await.expect("has a key");
+            let repository = repository
+                .with_wal_data_key(&incarnation())
+                .await
+                .expect("has a key");
             for number in 3..=8 {
                 let segment = Segment::numbered(TimelineId(1), number, MIB);
                 let content = page_header::tests::segment_file(segment, 77, 9);
@@ -156,9 +159,11 @@ async fn intact_repository_has_no_findings() {
     for repository in [0, 1] {
         let opened = fixture.open(repository).await;
         let mut progress = (0, 0);
-        let report = verify(&opened, &incarnation(), None, None, |done, all| progress = (done, all))
-            .await
-            .expect("is read");
+        let report = verify(&opened, &incarnation(), None, None, |done, all| {
+            progress = (done, all)
+        })
+        .await
+        .expect("is read");
         assert_eq!(defects(&report), []);
         assert_eq!((report.backups, report.objects), (1, report.all_objects));
         assert_eq!(progress, (report.stored_bytes, report.stored_bytes));
@@ -178,7 +183,12 @@ async fn intact_repository_has_no_findings() {
 #[tokio::test]
 async fn detects_and_repairs_every_kind_of_damage() {
     let part = incarnation().part("b1", 1);
-    let keys = [segment_key(5), part, incarnation().backup("b1"), incarnation().manifest("b1")];
+    let keys = [
+        segment_key(5),
+        part,
+        incarnation().backup("b1"),
+        incarnation().manifest("b1"),
+    ];
     type Corruption = fn(&mut Vec<u8>);
     let corruptions: [(&str, Corruption); 3] = [
         ("a bad byte", |object| {
@@ -217,7 +227,11 @@ async fn detects_and_repairs_every_kind_of_damage() {
             fs::remove_file(fixture.path(repository, key)).expect("is there");
             let mut report = fixture.verify(repository).await;
             assert_eq!(defects(&report), [(key.clone(), DefectKind::Missing)]);
-            assert_eq!(fixture.repair_findings(repository, &mut report.findings).await, 1, "{key}");
+            assert_eq!(
+                fixture.repair_findings(repository, &mut report.findings).await,
+                1,
+                "{key}"
+            );
             assert_eq!(defects(&fixture.verify(repository).await), [], "{key}");
         }
     }
@@ -239,7 +253,10 @@ async fn does_not_repair_from_different_content() {
         now: String::new(),
         diverged: false,
     };
-    let archiver = fixture.repositories[1].with_wal_data_key(&incarnation()).await.expect("has the key");
+    let archiver = fixture.repositories[1]
+        .with_wal_data_key(&incarnation())
+        .await
+        .expect("has the key");
     archiver.put_wal(&file, &source).await.expect("is put");
     let path = fixture.path(0, &segment_key(5));
     let mut object = fs::read(&path).expect("is there");
@@ -304,8 +321,15 @@ async fn interrupted_deletion_is_not_reported_as_damage() {
         .expect("begins");
     writer.write(b"rows").await.expect("takes it");
     writer.finish(3).await.expect("is finished");
-    let keys = || fs::read_dir(fixture.path(1, &incarnation().keys())).expect("keys").flatten();
-    for (entry, id) in [(incarnation().backup("b1"), "b1"), (incarnation().dump("dump-1"), "dump-1")] {
+    let keys = || {
+        fs::read_dir(fixture.path(1, &incarnation().keys()))
+            .expect("keys")
+            .flatten()
+    };
+    for (entry, id) in [
+        (incarnation().backup("b1"), "b1"),
+        (incarnation().dump("dump-1"), "dump-1"),
+    ] {
         let matching: Vec<PathBuf> = keys()
             .map(|key| key.path())
             .filter(|path| is_key_of(&path.to_string_lossy(), id))
@@ -332,7 +356,10 @@ async fn inspects_adopts_and_rekeys_repository() {
     assert_eq!(summary.id.as_deref(), Some(fixture.repositories[0].id()));
     assert_eq!(summary.strange, ["lost+found"]);
     assert_eq!(summary.temporary.len(), 1);
-    assert_eq!((summary.lines.len(), summary.lines[0].heaps["wal"].objects), (1, 6));
+    assert_eq!(
+        (summary.lines.len(), summary.lines[0].heaps["wal"].objects),
+        (1, 6)
+    );
     let far = inspect(&fixture.configs[1]).await.expect("is read");
     let ours = Secret::parse(&"0f".repeat(32)).expect("a key");
     assert_eq!(far.lines[0].keys, BTreeMap::from([(ours.id(), 2)]));
@@ -412,7 +439,9 @@ async fn expiry_deletes_only_keys_of_expired_backups() {
         .expect("runs");
     assert_eq!(done.deleted.backups.len(), 2, "{done:?}");
     assert_eq!(defects(&fixture.verify(1).await), []);
-    let keys = fs::read_dir(fixture.path(1, &incarnation().keys())).expect("keys").count();
+    let keys = fs::read_dir(fixture.path(1, &incarnation().keys()))
+        .expect("keys")
+        .count();
     assert_eq!(keys, 2, "one for WAL, and the backup's own");
 }
 
@@ -470,7 +499,9 @@ async fn damaged_metadata_hides_no_backup_and_blocks_expiry() {
         object[at] ^= 1;
         fs::write(&path, object).expect("is written");
         let opened = fixture.open(repository).await;
-        let (found, damaged) = crate::readable_backups(&opened, &incarnation()).await.expect("lists");
+        let (found, damaged) = crate::readable_backups(&opened, &incarnation())
+            .await
+            .expect("lists");
         assert_eq!(
             found.iter().map(|entry| entry.id.as_str()).collect::<Vec<_>>(),
             ["b2"]

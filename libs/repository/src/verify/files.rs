@@ -131,7 +131,10 @@ mod tests {
     fn reports_differences_from_manifest() {
         let actual = crc32c::crc32c(b"15\n").to_le_bytes();
         let actual: String = actual.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(differences_from(&manifest_with("PG_VERSION", 3, &actual)), Vec::<String>::new());
+        assert_eq!(
+            differences_from(&manifest_with("PG_VERSION", 3, &actual)),
+            Vec::<String>::new()
+        );
         for (expected, manifest) in [
             ("size 4", manifest_with("PG_VERSION", 4, &actual)),
             ("checksum", manifest_with("PG_VERSION", 3, "00000000")),
@@ -139,7 +142,10 @@ mod tests {
             ("could not parse", "{".to_owned()),
         ] {
             let found = differences_from(&manifest);
-            assert!(found.len() == 1 && found[0].contains(expected), "{expected}: {found:?}");
+            assert!(
+                found.len() == 1 && found[0].contains(expected),
+                "{expected}: {found:?}"
+            );
         }
     }
 }

@@ -14,21 +14,21 @@
 #[cfg(test)]
 mod damage_tests;
 mod files;
-mod repair;
 mod pages;
 mod plaintext;
 mod reading;
+mod repair;
 
-pub use repair::{repair, repair_segment};
 pub use plaintext::encrypt_in_place;
+pub use repair::{repair, repair_segment};
 
 use crate::backup::backup_metadata::{BackupMetadata, chain};
+use crate::backup::unreliable::unreliable;
 use crate::error::Error;
-use crate::wal::inventory::{Inventory, inventory};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
-use crate::backup::unreliable::unreliable;
+use crate::wal::inventory::{Inventory, inventory};
 use reading::Verifier;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -242,7 +242,9 @@ async fn read_metadata(
             ),
             Err(Error::Damaged { why, .. }) => found.add(&listed.key, DefectKind::Damaged, why),
             Err(error @ Error::Key { .. }) => {
-                if let Some((defect, why)) = reading::classify_error(repository, incarnation, &listed.key, error).await {
+                if let Some((defect, why)) =
+                    reading::classify_error(repository, incarnation, &listed.key, error).await
+                {
                     found.add(&listed.key, defect, why);
                 }
             }
@@ -296,7 +298,12 @@ fn find_missing_wal(
                 .into_iter()
                 .map(move |span| (span, Some(entry)))
         })
-        .flat_map(|(span, entry)| archived.missing_ranges(span).into_iter().map(move |gap| (gap, entry)));
+        .flat_map(|(span, entry)| {
+            archived
+                .missing_ranges(span)
+                .into_iter()
+                .map(move |gap| (gap, entry))
+        });
     let all_gaps = archived
         .reportable_missing_ranges(selected.iter().copied())
         .map(|gap| (gap, None));

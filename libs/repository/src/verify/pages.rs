@@ -81,7 +81,9 @@ impl PageChecker {
         }
         if let Some(base) = first_page(path) {
             self.next_block = base.wrapping_add(first);
-            blocks.chunks_exact(PAGE_SIZE).for_each(|page| self.check_page(path, page));
+            blocks
+                .chunks_exact(PAGE_SIZE)
+                .for_each(|page| self.check_page(path, page));
         }
     }
 
@@ -110,8 +112,8 @@ impl PageChecker {
             let bytes = self.control.get(at..at + 4)?;
             Some(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
         };
-        let checked =
-            u32_at(CONTROL_PAGE_SIZE_OFFSET) == Some(8192) && u32_at(CONTROL_CHECKSUMS_OFFSET).is_some_and(|it| it != 0);
+        let checked = u32_at(CONTROL_PAGE_SIZE_OFFSET) == Some(8192)
+            && u32_at(CONTROL_CHECKSUMS_OFFSET).is_some_and(|it| it != 0);
         match (checked, self.bad_count) {
             (false, _) => PageCheckResult::NoChecksums,
             (true, 0) => PageCheckResult::Valid(self.checked_pages),
@@ -137,8 +139,10 @@ mod tests {
 
     fn control(checksums: u32) -> Vec<u8> {
         let mut control = vec![0; 8192];
-        control[CONTROL_PAGE_SIZE_OFFSET..CONTROL_PAGE_SIZE_OFFSET + 4].copy_from_slice(&8192_u32.to_le_bytes());
-        control[CONTROL_CHECKSUMS_OFFSET..CONTROL_CHECKSUMS_OFFSET + 4].copy_from_slice(&checksums.to_le_bytes());
+        control[CONTROL_PAGE_SIZE_OFFSET..CONTROL_PAGE_SIZE_OFFSET + 4]
+            .copy_from_slice(&8192_u32.to_le_bytes());
+        control[CONTROL_CHECKSUMS_OFFSET..CONTROL_CHECKSUMS_OFFSET + 4]
+            .copy_from_slice(&checksums.to_le_bytes());
         control
     }
 
@@ -201,11 +205,19 @@ mod tests {
                     step,
                 )
             };
-            assert_eq!(check_table(&good, 1), PageCheckResult::Valid(2), "in steps of {step}");
+            assert_eq!(
+                check_table(&good, 1),
+                PageCheckResult::Valid(2),
+                "in steps of {step}"
+            );
             let invalid = PageCheckResult::Invalid(vec!["page 1 of base/5/1259".to_owned()], 1);
             assert_eq!(check_table(&bad, 1), invalid);
             assert_eq!(check_table(&bad, 0), PageCheckResult::NoChecksums);
-            assert_eq!(check_table(&torn, 1), PageCheckResult::Valid(0), "WAL replay repairs a torn page");
+            assert_eq!(
+                check_table(&torn, 1),
+                PageCheckResult::Valid(0),
+                "WAL replay repairs a torn page"
+            );
             assert!(matches!(check_table(&swapped, 1), PageCheckResult::Invalid(_, 2)));
         }
     }

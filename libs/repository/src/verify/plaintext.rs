@@ -1,9 +1,9 @@
 //! Finds unencrypted objects in an encrypted repository, and encrypts them.
 
 use super::repair::writer_for;
-use super::{Finding, DefectKind};
-use crate::format::envelope::{self, Kind};
+use super::{DefectKind, Finding};
 use crate::error::Error;
+use crate::format::envelope::{self, Kind};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
@@ -50,7 +50,11 @@ pub(super) async fn find(
     Ok(())
 }
 
-async fn is_plaintext(repository: &Repository, incarnation: &IncarnationKey, key: &str) -> Result<bool, Error> {
+async fn is_plaintext(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    key: &str,
+) -> Result<bool, Error> {
     let header = repository.header(key).await?;
     match header.kind {
         _ if header.cipher.is_some() => Ok(false),
@@ -74,7 +78,10 @@ pub async fn encrypt_in_place(
     findings: &mut [Finding],
 ) -> Result<(), Error> {
     let mut writers: BTreeMap<String, Repository> = BTreeMap::new();
-    for finding in findings.iter_mut().filter(|it| it.wrong == DefectKind::Unencrypted) {
+    for finding in findings
+        .iter_mut()
+        .filter(|it| it.wrong == DefectKind::Unencrypted)
+    {
         let key = &finding.key;
         // Retention deletes a data key with the backup, dump or drill that it is named after.
         let owner = match key.split('/').collect::<Vec<_>>().as_slice() {

@@ -1,17 +1,17 @@
 //! Reads objects for verification, and parses the archives of base backups.
 
 use super::files::ManifestChecker;
-use super::pages::{PageChecker, PageCheckResult};
-use super::{Findings, VerifyReport, DefectKind, file_name};
-use crate::backup::blocks::{check_part, read_index};
+use super::pages::{PageCheckResult, PageChecker};
+use super::{DefectKind, Findings, VerifyReport, file_name};
 use crate::backup::backup_metadata::{BackupMetadata, combined_hash};
+use crate::backup::blocks::{check_part, read_index};
+use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
-use crate::wal::page_header::check_segment;
 use crate::repository::Repository;
-use crate::store::ListedObject;
 use crate::restore::tablespaces::TablespaceCollector;
-use crate::backup::tar::{Entry, EntryKind, Visitor, TarParser};
+use crate::store::ListedObject;
+use crate::wal::page_header::check_segment;
 use crate::wal::wal_check::{OpenRecord, check_records};
 use crate::wal::wal_name::Segment;
 use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
@@ -39,7 +39,11 @@ pub(super) struct Verifier<'a, P> {
 }
 
 impl<P: FnMut(u64, u64)> Verifier<'_, P> {
-    pub(super) async fn run(mut self, chosen: &[&ListedObject], archives: &[&BackupMetadata]) -> VerifyReport {
+    pub(super) async fn run(
+        mut self,
+        chosen: &[&ListedObject],
+        archives: &[&BackupMetadata],
+    ) -> VerifyReport {
         let mut in_archives = BTreeSet::new();
         for entry in archives {
             in_archives.extend((0..entry.parts.len()).map(|number| self.incarnation.part(&entry.id, number)));
@@ -268,7 +272,11 @@ async fn check_object(
 ) -> Result<Option<(Segment, Vec<u8>)>, (DefectKind, String)> {
     let (header, content) = match repository.read(key).await {
         Ok(read) => read,
-        Err(error) => return classify_error(repository, incarnation, key, error).await.map_or(Ok(None), Err),
+        Err(error) => {
+            return classify_error(repository, incarnation, key, error)
+                .await
+                .map_or(Ok(None), Err);
+        }
     };
     let name = file_name(key);
     let is_wal = key.starts_with(&format!("{}/", incarnation.wal()));
@@ -279,9 +287,11 @@ async fn check_object(
             format!("object contains \"{}\" instead", header.name),
         ));
     }
-    if let (true, Some(segment), Ok(system_id)) =
-        (is_wal, Segment::parse(name), incarnation.incarnation().parse::<u64>())
-    {
+    if let (true, Some(segment), Ok(system_id)) = (
+        is_wal,
+        Segment::parse(name),
+        incarnation.incarnation().parse::<u64>(),
+    ) {
         check_segment(segment, SystemId(system_id), &content)
             .map_err(|error| (DefectKind::Unsound, error.to_string()))?;
         return Ok(Some((segment, content)));

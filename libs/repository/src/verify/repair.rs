@@ -1,15 +1,15 @@
 //! Repairs damaged or missing objects with copies from another repository.
 
-use super::{Finding, DefectKind};
+use super::{DefectKind, Finding};
 use crate::backup::backup_metadata::BackupMetadata;
-use crate::format::envelope::{self, Header, Kind};
 use crate::error::Error;
-use crate::wal::inventory::inventory;
+use crate::format::envelope::{self, Header, Kind};
 use crate::format::layout::IncarnationKey;
-use crate::wal::wal_repair::copy_to_quarantine;
-use crate::wal::page_header::check_segment;
 use crate::repository::Repository;
+use crate::wal::inventory::inventory;
+use crate::wal::page_header::check_segment;
 use crate::wal::wal_name::Segment;
+use crate::wal::wal_repair::copy_to_quarantine;
 use agent_core::pg::SystemId;
 use std::collections::BTreeMap;
 
@@ -151,7 +151,13 @@ fn shared_object_of<'a>(incarnation: &IncarnationKey, key: &'a str) -> Option<Sh
 }
 
 /// Returns whether another repository's object is the right content for `key`.
-async fn is_valid_replacement(repository: &Repository, incarnation: &IncarnationKey, key: &str, header: &Header, content: &[u8]) -> bool {
+async fn is_valid_replacement(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    key: &str,
+    header: &Header,
+    content: &[u8],
+) -> bool {
     let name = super::file_name(key);
     // If the damaged object's header is intact, it identifies the original content.
     if let Ok(Some(object)) = repository.store.get(key).await
@@ -178,7 +184,9 @@ async fn is_valid_replacement(repository: &Repository, incarnation: &Incarnation
             let Some(SharedObject::Backup(id)) = shared_object_of(incarnation, key) else {
                 return false;
             };
-            let entry = repository.read_json::<BackupMetadata>(&incarnation.backup(id)).await;
+            let entry = repository
+                .read_json::<BackupMetadata>(&incarnation.backup(id))
+                .await;
             let number = name.parse::<usize>().ok();
             entry.is_ok_and(|entry| {
                 number

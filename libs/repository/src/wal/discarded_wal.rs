@@ -1,7 +1,7 @@
 //! Records WAL segments that a node discarded without archiving them, so that the resulting gaps can be explained.
 
-use crate::format::envelope::{Kind, hash};
 use crate::error::Error;
+use crate::format::envelope::{Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,11 @@ pub struct DiscardedWal {
 }
 
 /// Writes the record to a repository. Idempotent.
-pub async fn record_discarded_wal(repository: &Repository, incarnation: &IncarnationKey, record: &DiscardedWal) -> Result<(), Error> {
+pub async fn record_discarded_wal(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    record: &DiscardedWal,
+) -> Result<(), Error> {
     let name = format!(
         "{}-{}",
         record.node,
@@ -35,7 +39,10 @@ pub async fn record_discarded_wal(repository: &Repository, incarnation: &Incarna
 ///
 /// # Errors
 /// Fails if the store cannot list or read the records.
-pub async fn discarded_wal_records(repository: &Repository, incarnation: &IncarnationKey) -> Result<(Vec<DiscardedWal>, Vec<String>), Error> {
+pub async fn discarded_wal_records(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<(Vec<DiscardedWal>, Vec<String>), Error> {
     let (mut found, mut damaged) = (Vec::<DiscardedWal>::new(), Vec::new());
     for listed in repository.list(&incarnation.discarded()).await? {
         match repository.read_json(&listed.key).await {
@@ -72,8 +79,8 @@ pub async fn still_missing(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wal::inventory::inventory;
     use crate::store::CreateOutcome;
+    use crate::wal::inventory::inventory;
     use agent_core::pg::SystemId;
     use bytes::Bytes;
     use object_store::memory::InMemory;
@@ -81,7 +88,9 @@ mod tests {
 
     #[tokio::test]
     async fn damaged_record_neither_hides_gap_nor_fails_inventory() {
-        let repository = Repository::from_store(Arc::new(InMemory::new())).await.expect("opens");
+        let repository = Repository::from_store(Arc::new(InMemory::new()))
+            .await
+            .expect("opens");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
         let name = |number: u32| format!("00000001000000000000000{number}");
         for number in [1, 2, 5] {
@@ -96,7 +105,9 @@ mod tests {
             at_ms: 1,
             why: "too much waited".to_owned(),
         };
-        record_discarded_wal(&repository, &incarnation, &record).await.expect("is noted");
+        record_discarded_wal(&repository, &incarnation, &record)
+            .await
+            .expect("is noted");
         let why = async || {
             let archived = inventory(&repository, &incarnation).await.expect("is read");
             let holes = archived.wal_gaps();

@@ -1,11 +1,11 @@
 //! The inventory of archived WAL: which segments exist, which are missing, and which belong to a timeline history.
 
 use crate::backup::backup_metadata::BackupMetadata;
-use crate::format::envelope::HEADER_MAX;
 use crate::error::Error;
-use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records};
+use crate::format::envelope::HEADER_MAX;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
+use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records};
 use crate::wal::wal_name::{Segment, WalName};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
 use serde::{Deserialize, Serialize};
@@ -95,7 +95,10 @@ impl SegmentRange {
 }
 
 /// Groups the ascending segment `numbers` of one timeline into ranges.
-pub(crate) fn ranges_from_numbers(timeline: TimelineId, numbers: impl IntoIterator<Item = u64>) -> Vec<SegmentRange> {
+pub(crate) fn ranges_from_numbers(
+    timeline: TimelineId,
+    numbers: impl IntoIterator<Item = u64>,
+) -> Vec<SegmentRange> {
     let mut spans: Vec<SegmentRange> = Vec::new();
     for number in numbers {
         match spans.last_mut() {
@@ -153,7 +156,9 @@ pub(crate) async fn without_segments(
     for listed in repository.list(&incarnation.histories()).await? {
         let name = listed.key.rsplit('/').next().unwrap_or_default();
         if let Some(WalName::History(timeline)) = WalName::parse(name) {
-            let fetched = repository.get_wal(incarnation, WalName::History(timeline)).await?;
+            let fetched = repository
+                .get_wal(incarnation, WalName::History(timeline))
+                .await?;
             let text = String::from_utf8_lossy(&fetched.content);
             let history = TimelineHistory::parse(timeline, &text)
                 .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
@@ -276,7 +281,10 @@ impl Inventory {
             .min();
         self.unexpected_missing_ranges().into_iter().filter(move |gap| {
             oldest.is_some_and(|oldest| gap.last >= oldest)
-                || self.describe_gap(gap.timeline, gap.first, gap.last).given_up.is_some()
+                || self
+                    .describe_gap(gap.timeline, gap.first, gap.last)
+                    .given_up
+                    .is_some()
         })
     }
 
@@ -292,7 +300,9 @@ impl Inventory {
                 .filter_map(parent_fork)
                 .filter(|(parent_timeline, _)| *parent_timeline == timeline)
                 .filter_map(|(_, end)| self.segment_number(end).checked_sub(1));
-            let last = before_forks.chain(archived.and_then(|archived| archived.last().copied())).max();
+            let last = before_forks
+                .chain(archived.and_then(|archived| archived.last().copied()))
+                .max();
             let fork = self.histories.get(&timeline).and_then(parent_fork);
             let first = match fork {
                 Some((_, at)) => Some(self.segment_number(at)),
@@ -363,7 +373,10 @@ impl Inventory {
             let segment = Segment::parse(name);
             segment.is_some_and(|segment| span.contains(segment.timeline, segment.number(bytes)))
         };
-        let record = self.discarded.iter().find(|record| record.segments.iter().any(is_in_range))?;
+        let record = self
+            .discarded
+            .iter()
+            .find(|record| record.segments.iter().any(is_in_range))?;
         Some(format!("discarded by {}: {}", record.node, record.why))
     }
 
@@ -427,8 +440,10 @@ impl Inventory {
     pub fn fork_segment_copy(&self, timeline: TimelineId, number: u64) -> Option<(TimelineId, Lsn)> {
         let later = self.histories.values().filter(|later| later.timeline != timeline);
         let forks = later.filter_map(|later| Some((later.timeline, later.end_of(timeline)?)));
-        let forks = forks.filter(|(later, end)| self.segment_number(*end) == number && self.has(*later, number));
-        forks.filter(|_| !self.has(timeline, number))
+        let forks =
+            forks.filter(|(later, end)| self.segment_number(*end) == number && self.has(*later, number));
+        forks
+            .filter(|_| !self.has(timeline, number))
             .max_by_key(|(_, end)| *end)
     }
 
@@ -459,139 +474,4 @@ fn parent_fork(history: &TimelineHistory) -> Option<(TimelineId, Lsn)> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-    use agent_core::pg::TimelineSwitch;
-
-    pub(crate) const MIB: u64 = 1 << 20;
-
-    pub(crate) fn inventory_with(
-        segments: &[(u32, std::ops::RangeInclusive<u64>)],
-        histories: &[(u32, &[(u32, u64)])],
-    ) -> Inventory {
-        let mut inventory = Inventory {
-            segment_bytes: MIB,
-            ..Inventory::default()
-        };
-        for (timeline, range) in segments {
-            let archived = inventory.segments.entry(TimelineId(*timeline)).or_default();
-            archived.extend(range.clone());
-        }
-        for (timeline, switches) in histories {
-            let switches = switches.iter().map(|(timeline, end)| TimelineSwitch {
-                timeline: TimelineId(*timeline),
-                end: Lsn(*end),
-            });
-            let history = TimelineHistory::new(TimelineId(*timeline), switches.collect());
-            inventory.histories.insert(history.timeline, history);
-        }
-        inventory
-    }
-
-    fn gap_sizes(holes: &[WalGap]) -> Vec<(u32, u64)> {
-        holes
-            .iter()
-            .map(|describe_gap| (describe_gap.timeline.0, describe_gap.segments))
-            .collect()
-    }
-
-    #[test]
-    fn unarchived_segments_before_failover_are_a_gap() {
-        // The old primary archived up to segment 6, and the new timeline begins in the middle of segment 10.
-        let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
-        let inventory = inventory_with(&[(1, 3..=6), (2, 10..=12)], &[(2, history)]);
-        let gaps = inventory.wal_gaps();
-        assert_eq!(gap_sizes(&gaps), [(1, 3)]);
-        assert_eq!(gaps[0].first, inventory.segment_name(TimelineId(1), 7));
-        assert_eq!(gaps[0].last, inventory.segment_name(TimelineId(1), 9));
-    }
-
-    #[test]
-    fn fork_segment_is_not_a_gap_on_old_timeline() {
-        for end in [10 * MIB, 10 * MIB + 1, 11 * MIB - 1] {
-            let history: &[(u32, u64)] = &[(1, end)];
-            let inventory = inventory_with(&[(1, 3..=9), (2, 10..=12)], &[(2, history)]);
-            assert_eq!(gap_sizes(&inventory.wal_gaps()), [], "left at {end}");
-        }
-    }
-
-    #[test]
-    fn finds_gaps_at_start_and_middle_of_timeline() {
-        let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
-        let inventory = inventory_with(&[(1, 3..=4), (1, 6..=9), (2, 12..=12)], &[(2, history)]);
-        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(1, 1), (2, 2)]);
-        let empty = inventory_with(&[], &[(2, history)]);
-        assert_eq!(gap_sizes(&empty.wal_gaps()), [], "no segment is known to have existed");
-        let all_gone = inventory_with(&[(2, 10..=10)], &[(2, history)]);
-        assert_eq!(gap_sizes(&all_gone.wal_gaps()), [], "the parent was never archived");
-    }
-
-    #[test]
-    fn wal_from_before_archiving_is_reported_only_if_a_backup_needs_it() {
-        let inventory = inventory_with(&[(5, 7..=8), (5, 10..=10)], &[(5, &[(1, MIB)])]);
-        assert_eq!(gap_sizes(&inventory.reportable_gaps(&[])), [(5, 1)]);
-        let mut backup = crate::backup::backup_metadata::tests::entry("old", 5, 0, 0, 0);
-        backup.start = Lsn(6 * MIB);
-        assert_eq!(gap_sizes(&inventory.reportable_gaps(&[backup])), [(5, 6), (5, 1)]);
-    }
-
-    #[test]
-    fn expired_wal_is_not_a_gap() {
-        let history: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
-        let mut inventory = inventory_with(&[(1, 3..=4), (2, 16..=17), (2, 20..=22)], &[(2, history)]);
-        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(1, 5), (2, 6), (2, 2)]);
-        let span = |timeline, first, last| SegmentRange {
-            timeline: TimelineId(timeline),
-            first,
-            last,
-        };
-        inventory.expired = vec![span(1, 1, 9), span(2, 10, 12), span(2, 14, 15), span(3, 1, 99)];
-        assert_eq!(gap_sizes(&inventory.wal_gaps()), [(2, 1), (2, 2)]);
-        let own = span(2, 10, 22);
-        assert_eq!(
-            inventory.gaps_in(own).len(),
-            2,
-            "a restore still lacks these segments"
-        );
-    }
-
-    #[test]
-    fn recovery_ranges_follow_timeline_history() {
-        let third: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 10 * MIB + 9)];
-        let second: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
-        let inventory = inventory_with(&[(1, 3..=9), (3, 10..=14)], &[(2, second), (3, third)]);
-        let spans = inventory
-            .recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
-            .expect("a recovery path");
-        let span = |timeline, first, last| SegmentRange {
-            timeline: TimelineId(timeline),
-            first,
-            last,
-        };
-        assert_eq!(
-            spans,
-            [span(1, 4, 9), span(3, 10, u64::MAX)],
-            "timeline 2 has no segment of its own"
-        );
-        assert_eq!(inventory.last_reachable_segment(&spans), Some((TimelineId(3), 14)));
-        assert_eq!(
-            inventory.recovery_ranges(TimelineId(1), Lsn(11 * MIB), TimelineId(3)),
-            None,
-            "the fork precedes that LSN"
-        );
-        assert_eq!(inventory.recovery_ranges(TimelineId(4), Lsn(0), TimelineId(3)), None);
-        // A restore that targeted timeline 2, but ended before that timeline begins.
-        let back: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 6 * MIB + 5)];
-        let restored = inventory_with(&[], &[(2, second), (3, back)]);
-        assert_eq!(
-            restored.recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3)),
-            Some(vec![span(1, 4, 5), span(3, 6, u64::MAX)])
-        );
-        assert_eq!(restored.recovery_ranges(TimelineId(1), Lsn(7 * MIB), TimelineId(3)), None);
-        let with_gap = inventory_with(&[(1, 4..=5), (1, 7..=9), (3, 10..=14)], &[(3, third)]);
-        let spans = with_gap
-            .recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
-            .expect("a recovery path");
-        assert_eq!(with_gap.last_reachable_segment(&spans), Some((TimelineId(1), 5)));
-    }
-}
+pub(crate) mod tests;

@@ -2,9 +2,9 @@
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
-use crate::wal::inventory::{Inventory, SegmentRange, inventory, without_segments};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
+use crate::wal::inventory::{Inventory, SegmentRange, inventory, without_segments};
 use crate::wal::wal_name::Segment;
 use agent_core::pg::TimelineId;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -57,14 +57,19 @@ pub async fn inventory_from(
     let mut found = without_segments(repository, incarnation, backup.segment_bytes).await?;
     let mut directories = directories(repository, incarnation).await?;
     directories.retain(|(_, log)| *log >= backup.start.0 >> 32);
-    found.add_directories(repository, incarnation, directories).await?;
+    found
+        .add_directories(repository, incarnation, directories)
+        .await?;
     Ok(found)
 }
 
 /// A directory with 4 GiB of WAL: the timeline, and the high half of the LSNs.
 type WalDirectory = (TimelineId, u64);
 
-async fn directories(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<WalDirectory>, Error> {
+async fn directories(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<WalDirectory>, Error> {
     let number = |name: &String| u32::from_str_radix(name, 16).ok();
     let timelines: Vec<u32> = repository
         .store
@@ -100,9 +105,13 @@ impl UnlistedDirectories {
         backups: &[BackupMetadata],
     ) -> Result<(Inventory, UnlistedDirectories), Error> {
         if backups.is_empty() {
-            return Ok((inventory(repository, incarnation).await?, UnlistedDirectories::default()));
+            return Ok((
+                inventory(repository, incarnation).await?,
+                UnlistedDirectories::default(),
+            ));
         }
-        let mut unlisted: BTreeSet<WalDirectory> = directories(repository, incarnation).await?.into_iter().collect();
+        let mut unlisted: BTreeSet<WalDirectory> =
+            directories(repository, incarnation).await?.into_iter().collect();
         let mut found = inventory_for_all(repository, incarnation, backups).await?;
         // A file system keeps empty directories, so search backward until one has segments.
         let mut timeline_with_end = None;
@@ -169,7 +178,8 @@ impl GapSearch {
         let mut found = without_segments(repository, incarnation, segment_bytes).await?;
         let all: BTreeSet<WalDirectory> = directories(repository, incarnation).await?.into_iter().collect();
         self.complete.retain(|directory| all.contains(directory));
-        self.complete.drain(..self.complete.len().min(Self::REFRESH_BATCH));
+        self.complete
+            .drain(..self.complete.len().min(Self::REFRESH_BATCH));
         let known: BTreeSet<WalDirectory> = self.complete.iter().copied().collect();
         let numbers = |log: u64| (log << 32) / segment_bytes..((log + 1) << 32) / segment_bytes;
         for (timeline, log) in &known {
@@ -179,7 +189,9 @@ impl GapSearch {
         for batch in unknown.chunks(Self::REFRESH_BATCH) {
             found.written_ms.clear();
             found.sizes.clear();
-            found.add_directories(repository, incarnation, batch.to_vec()).await?;
+            found
+                .add_directories(repository, incarnation, batch.to_vec())
+                .await?;
         }
         self.complete
             .extend(unknown.into_iter().filter(|(timeline, log)| {
@@ -221,7 +233,10 @@ impl Inventory {
         let origin = backup.start_timeline(self);
         // A timeline begins with a copy of the segment in which its parent ended.
         let begun_before_stop = self.histories.values().filter(|history| {
-            let begin = history.switches.last().map(|switch| self.segment_number(switch.end));
+            let begin = history
+                .switches
+                .last()
+                .map(|switch| self.segment_number(switch.end));
             history.timeline > origin && begin <= Some(self.segment_number(backup.stop))
         });
         let mut timelines: Vec<_> = begun_before_stop.map(|history| history.timeline).collect();

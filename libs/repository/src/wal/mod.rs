@@ -14,21 +14,21 @@ pub(super) mod wal_records;
 pub(super) mod wal_repair;
 pub(super) mod wal_scan;
 
-use crate::format::envelope::{Header, Kind, hash};
 use crate::error::Error;
+use crate::format::envelope::{Header, Kind, hash};
 use crate::format::layout::IncarnationKey;
-use crate::wal::wal_repair::RepairOutcome;
-use crate::wal::page_header::check_segment;
 use crate::repository::Repository;
 use crate::store::{CreateOutcome, WRITE_MAX};
-use crate::wal::wal_check::{WalDamage, check_records};
-use crate::wal::wal_name::WalName;
 use agent_core::pg::{SystemId, TimelineHistory};
+use page_header::check_segment;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
+use wal_check::{WalDamage, check_records};
+use wal_name::WalName;
+use wal_repair::RepairOutcome;
 
 /// A validated file from `pg_wal`, with its content. It is cheap to clone.
 #[derive(Debug, Clone)]
@@ -208,7 +208,10 @@ impl Repository {
             Err(error @ Error::Damaged { .. }) => {
                 return match self.repair_wal(&key, file, source).await? {
                     RepairOutcome::Done(stored) => Ok(stored),
-                    RepairOutcome::OtherContent(archived_hash) => self.handle_existing(Some(archived_hash), &key, file, source).await,
+                    RepairOutcome::OtherContent(archived_hash) => {
+                        self.handle_existing(Some(archived_hash), &key, file, source)
+                            .await
+                    }
                     RepairOutcome::NotNeeded => Err(error),
                 };
             }

@@ -1,8 +1,8 @@
 //! Fetches the next WAL segments of a recovery while the server replays the current one.
 
 use crate::error::Error;
-use crate::restore::recovery::{RecoveryPlan, SegmentScan};
 use crate::repository::Repository;
+use crate::restore::recovery::{RecoveryPlan, SegmentScan};
 use crate::wal::FetchedWal;
 use crate::wal::wal_name::{Segment, WalName};
 use std::sync::Arc;
@@ -89,7 +89,11 @@ impl ReadAhead {
     }
 
     /// Calls [`ReadAhead::fetch`] and then [`RecoveryPlan::validate_segment`], for the server on the data directory `data_dir`.
-    pub async fn serve(&mut self, name: WalName, data_dir: &std::path::Path) -> Result<Option<FetchedWal>, Error> {
+    pub async fn serve(
+        &mut self,
+        name: WalName,
+        data_dir: &std::path::Path,
+    ) -> Result<Option<FetchedWal>, Error> {
         self.scans = true;
         let Some((fetched, scan)) = self.take(name).await? else {
             return Ok(None);
@@ -97,8 +101,7 @@ impl ReadAhead {
         if let WalName::Segment(segment) = name {
             let (plan, repository) = &*self.source;
             let scan = scan.unwrap_or_else(|| plan.scan(segment, &fetched.content));
-            plan
-                .validate_scanned(repository, segment, &fetched.content, scan, data_dir)
+            plan.validate_scanned(repository, segment, &fetched.content, scan, data_dir)
                 .await?;
         }
         Ok(Some(fetched))

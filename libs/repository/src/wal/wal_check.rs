@@ -1,7 +1,9 @@
 //! Verifies the page headers and record checksums of a WAL segment. PostgreSQL takes the first invalid record for the end of
 //! the WAL, so recovery would stop there without an error. The layout is that of `xlog_internal.h` and `xlogrecord.h`.
 
-use crate::wal::wal_records::{ALIGNMENT, FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, record_type};
+use crate::wal::wal_records::{
+    ALIGNMENT, FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, record_type,
+};
 use agent_core::pg::Lsn;
 use serde::{Deserialize, Serialize};
 
@@ -123,7 +125,11 @@ pub fn check_records(
             return Err(WalDamage { at, fault });
         }
         open = continues.then(|| open.unwrap_or_else(|| RecordState::new(None, left)));
-        let mut at = if index == 0 { LONG_HEADER_BYTES } else { SHORT_HEADER_BYTES };
+        let mut at = if index == 0 {
+            LONG_HEADER_BYTES
+        } else {
+            SHORT_HEADER_BYTES
+        };
         while at < page.len() {
             let mut record = match (open.take(), read_le::<4>(page, at) as usize) {
                 (Some(record), _) => record,
@@ -168,7 +174,9 @@ pub(crate) fn check_continuation(
     before: Option<OpenRecord>,
     standalone_result: Result<Option<OpenRecord>, WalDamage>,
 ) -> Result<Option<OpenRecord>, WalDamage> {
-    let Some(open) = &before else { return standalone_result };
+    let Some(open) = &before else {
+        return standalone_result;
+    };
     // Whole pages of any size, enough for the rest of the record and the page headers within it.
     let head = (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1);
     if standalone_result.is_err() || head >= content.len() {
@@ -209,8 +217,10 @@ pub(crate) mod tests {
             }
             let mut record = vec![7; *length];
             record[..4].copy_from_slice(&(*length as u32).to_le_bytes());
-            let checksum =
-                crc32c::crc32c_append(crc32c::crc32c(&record[RECORD_HEADER..]), &record[..CHECKSUM_OFFSET]);
+            let checksum = crc32c::crc32c_append(
+                crc32c::crc32c(&record[RECORD_HEADER..]),
+                &record[..CHECKSUM_OFFSET],
+            );
             record[CHECKSUM_OFFSET..RECORD_HEADER].copy_from_slice(&checksum.to_le_bytes());
             begin_page(&mut bytes, 0);
             positions.push(bytes.len());

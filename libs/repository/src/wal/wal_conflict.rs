@@ -2,12 +2,12 @@
 //! the intact copy wins.
 
 use crate::error::Error;
-use crate::wal::wal_repair::RepairOutcome;
 use crate::repository::Repository;
-use crate::wal::{WalSource, PutOutcome, WalFileContent};
-use crate::wal::wal_check::{WalDamage, OpenRecord, check_records};
+use crate::wal::wal_check::{OpenRecord, WalDamage, check_records};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::LONG_HEADER_BYTES;
+use crate::wal::wal_repair::RepairOutcome;
+use crate::wal::{PutOutcome, WalFileContent, WalSource};
 use agent_core::pg::Lsn;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -139,7 +139,8 @@ mod tests {
             damaged.into_iter().for_each(|at| bytes[at] ^= 1);
             bytes
         };
-        let resolve = |ours: &[u8], archived: &[u8]| find_intact_copy(Lsn(0), ours, archived, &Neighbors::default());
+        let resolve =
+            |ours: &[u8], archived: &[u8]| find_intact_copy(Lsn(0), ours, archived, &Neighbors::default());
         let (good, bad) = (segment(&[104], None), segment(&[104], Some(5_000)));
         assert!(matches!(resolve(&good, &bad), Some(IntactCopy::Ours(_))));
         assert!(matches!(resolve(&bad, &good), Some(IntactCopy::Archived(_))));
@@ -177,11 +178,17 @@ mod tests {
             let mut bad = good.to_vec();
             bad[at] ^= 1;
             assert!(
-                matches!(find_intact_copy(start, good, &bad, &neighbors), Some(IntactCopy::Ours(_))),
+                matches!(
+                    find_intact_copy(start, good, &bad, &neighbors),
+                    Some(IntactCopy::Ours(_))
+                ),
                 "{at}"
             );
             assert!(
-                matches!(find_intact_copy(start, &bad, good, &neighbors), Some(IntactCopy::Archived(_))),
+                matches!(
+                    find_intact_copy(start, &bad, good, &neighbors),
+                    Some(IntactCopy::Archived(_))
+                ),
                 "{at}"
             );
             assert_eq!(find_intact_copy(start, good, &bad, &Neighbors::default()), None);

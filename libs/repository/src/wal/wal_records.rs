@@ -85,7 +85,10 @@ impl<'a> RecordReader<'a> {
 
     /// Returns the flags of the page at offset `at`, and the remaining length of the record that continues on it.
     fn flags(&self, at: usize) -> (u16, usize) {
-        let header = self.bytes.get(at..at + SHORT_HEADER_BYTES).unwrap_or(&[0; SHORT_HEADER_BYTES]);
+        let header = self
+            .bytes
+            .get(at..at + SHORT_HEADER_BYTES)
+            .unwrap_or(&[0; SHORT_HEADER_BYTES]);
         let rest = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
         (
             u16::from_le_bytes([header[2], header[3]]),
@@ -123,7 +126,11 @@ impl<'a> RecordReader<'a> {
             let end = (self.offset / self.page_bytes + 1) * self.page_bytes;
             let chunk_len = remaining.min(end.min(self.bytes.len()).saturating_sub(self.offset));
             let wanted = chunk_len.min(RECORD_MAX.saturating_sub(taken.len()));
-            taken.extend_from_slice(self.bytes.get(self.offset..self.offset + wanted).unwrap_or_default());
+            taken.extend_from_slice(
+                self.bytes
+                    .get(self.offset..self.offset + wanted)
+                    .unwrap_or_default(),
+            );
             self.offset += chunk_len;
             remaining -= chunk_len;
             if chunk_len == 0 {
@@ -188,7 +195,11 @@ pub(crate) mod tests {
         let all: Vec<Vec<u8>> = filler(gap).into_iter().chain(records.iter().cloned()).collect();
         let header = |bytes: &mut Vec<u8>, rest: usize| {
             let first = bytes.len().is_multiple_of(SEGMENT);
-            let length = if first { LONG_HEADER_BYTES } else { SHORT_HEADER_BYTES };
+            let length = if first {
+                LONG_HEADER_BYTES
+            } else {
+                SHORT_HEADER_BYTES
+            };
             let mut header = vec![0; length];
             let flags = u16::from(rest > 0) * FIRST_IS_CONTRECORD + u16::from(first) * LONG_HEADER;
             header[2..4].copy_from_slice(&flags.to_le_bytes());

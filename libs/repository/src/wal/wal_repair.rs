@@ -13,11 +13,11 @@
 //! new content. The first record is final, so concurrent repairs with different content all agree on one. The
 //! replacement is atomic, so the key always exists.
 
-use crate::format::envelope::{self, Kind, hash};
 use crate::error::Error;
+use crate::format::envelope::{self, Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::wal::{WalSource, PutOutcome, WalFileContent};
+use crate::wal::{PutOutcome, WalFileContent, WalSource};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -102,7 +102,8 @@ impl Repository {
             node: source.node.clone(),
         };
         let name = file.name.to_string();
-        self.create_json(record_key.clone(), Kind::Mark, &name, &ours).await?;
+        self.create_json(record_key.clone(), Kind::Mark, &name, &ours)
+            .await?;
         let first: RepairRecord = self.read_json(&record_key).await?;
         if first.hash != ours.hash {
             return Ok(RepairOutcome::OtherContent(first.hash));
@@ -229,7 +230,11 @@ mod tests {
             if is_repaired {
                 assert!(matches!(put, Ok(PutOutcome::Repaired(_))), "{case}: {put:?}");
                 assert_eq!(fetched.expect("whole").header.hash, ours.hash(), "{case}");
-                assert_eq!(quarantined(&inner).await, 1, "{case}: the damaged object is quarantined");
+                assert_eq!(
+                    quarantined(&inner).await,
+                    1,
+                    "{case}: the damaged object is quarantined"
+                );
                 let again = repository.put_wal(&ours, &source("n1")).await;
                 assert_eq!(again.expect("is there"), PutOutcome::AlreadyStored, "{case}");
             } else {
@@ -270,7 +275,10 @@ mod tests {
             first += u32::from(put_a);
             second += u32::from(put_c);
         }
-        assert!(first > 5 && second > 5, "{first} {second}: the race was not exercised");
+        assert!(
+            first > 5 && second > 5,
+            "{first} {second}: the race was not exercised"
+        );
     }
 
     /// Retries a put that reported damage, and returns whether the file is archived.

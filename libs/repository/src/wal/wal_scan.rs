@@ -1,14 +1,14 @@
 //! Reads archived WAL records in replay order.
 
 use crate::error::Error;
-use crate::wal::inventory::Inventory;
 use crate::format::layout::IncarnationKey;
-use crate::restore::restore_plan::{RestorePlan, PlanError};
 use crate::repository::Repository;
+use crate::restore::restore_plan::{PlanError, RestorePlan};
+use crate::restore::target_search::{ReadSegment, commit_time};
 use crate::timestamp;
+use crate::wal::inventory::Inventory;
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::RecordReader;
-use crate::restore::target_search::{ReadSegment, commit_time};
 use agent_core::pg::{Lsn, TimelineId};
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
@@ -68,7 +68,10 @@ pub async fn first_commit_after(
     let read = |segment: Segment| {
         async move {
             Ok(Some(
-                repository.get_wal(incarnation, WalName::Segment(segment)).await?.content,
+                repository
+                    .get_wal(incarnation, WalName::Segment(segment))
+                    .await?
+                    .content,
             ))
         }
         .boxed()

@@ -1,12 +1,12 @@
 //! Runs backups, dumps and retention on a full disk, and on a store that throttles, loses writes, sends wrong replies,
 //! truncates and corrupts. Every acknowledged backup must restore, and failed ones must not block later ones.
 
-use crate::workload::now_ms;
-use crate::test_data::{MIB, SYSTEM, archive, base, incarnation, segment, source, is_startable};
 use crate::fast_temp_dir;
+use crate::test_data::{MIB, SYSTEM, archive, base, incarnation, is_startable, segment, source};
+use crate::workload::now_ms;
 use repository::{
-    RetentionPeriod, BackupIdentity, BackupWriter, BackupMetadata, Dump, DumpWriter, Error, RetentionPolicy, Repository, RepositoryConfig,
-    backups, dumps, expire, inventory, read_dump, restore_into, verify,
+    BackupIdentity, BackupMetadata, BackupWriter, Dump, DumpWriter, Error, Repository, RepositoryConfig,
+    RetentionPeriod, RetentionPolicy, backups, dumps, expire, inventory, read_dump, restore_into, verify,
 };
 use std::fs;
 use std::io::Write;
@@ -57,7 +57,8 @@ async fn assert_restores(repository: &Repository, entry: &BackupMetadata, case: 
     let dir = fast_temp_dir();
     let into = dir.path().join("data");
     fs::create_dir(&into).expect("a folder");
-    let write_recovery_signal = |into: &Path| fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string());
+    let write_recovery_signal =
+        |into: &Path| fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string());
     let restored = restore_into(repository, entry, &into, &[], |_| {}, write_recovery_signal).await;
     assert!(
         restored.is_ok() && is_startable(&into, &entry.id),
@@ -113,7 +114,9 @@ async fn disk_full_during_backup_does_not_block_the_next() {
     for iteration in 1..4 {
         let failed = back_up(&repositories, &long, 3).await;
         assert!(matches!(failed, Err(Error::Store { .. })), "{failed:?}");
-        let failed = dump(&repositories, &format!("dump-{iteration}-1-shop")).await.err();
+        let failed = dump(&repositories, &format!("dump-{iteration}-1-shop"))
+            .await
+            .err();
         assert!(failed.is_none_or(|error| matches!(error, Error::Store { .. })));
     }
     assert_eq!(backups(&opened, &incarnation()).await.expect("lists"), []);
@@ -121,9 +124,16 @@ async fn disk_full_during_backup_does_not_block_the_next() {
         .await
         .expect("there is room for it");
     assert_restores(&opened, &made, "beside the half one").await;
-    expire(&opened, &incarnation(), &newest_only(), now_ms() + 3 * DAY, &[], false)
-        .await
-        .expect("expires the failed backups");
+    expire(
+        &opened,
+        &incarnation(),
+        &newest_only(),
+        now_ms() + 3 * DAY,
+        &[],
+        false,
+    )
+    .await
+    .expect("expires the failed backups");
     let archived = inventory(&opened, &incarnation()).await.expect("lists");
     assert_eq!(made.missing_wal(&archived), []);
     assert_restores(&opened, &made, "after it").await;
@@ -159,7 +169,15 @@ async fn retention_frees_space_on_completely_full_disk() {
     let mut backup_counts = Vec::new();
     for days in [0, 3] {
         while filler.write_all(&[7; 512]).is_ok() {}
-        let expired = expire(&opened, &incarnation(), &policy, now_ms() + days * DAY, &[], false).await;
+        let expired = expire(
+            &opened,
+            &incarnation(),
+            &policy,
+            now_ms() + days * DAY,
+            &[],
+            false,
+        )
+        .await;
         expired.expect("the ballast provides space");
         backup_counts.push(backups(&opened, &incarnation()).await.expect("lists").len());
     }
@@ -241,7 +259,12 @@ mod bucket {
             let entry = retry_until_done(&case, async |attempt| {
                 // Backups that end in the same millisecond would have no order.
                 tokio::time::sleep(Duration::from_millis(2)).await;
-                back_up(&both, &format!("bk-{seed}-{iteration}-{attempt}"), 2 * iteration + 3).await
+                back_up(
+                    &both,
+                    &format!("bk-{seed}-{iteration}-{attempt}"),
+                    2 * iteration + 3,
+                )
+                .await
             });
             made.push(entry.await);
             let entry = retry_until_done(&case, async |attempt| {
@@ -255,7 +278,9 @@ mod bucket {
         store.reset_script();
         let newest = made.last().expect("four were made");
         for repository in &both {
-            let all = backups(repository, &incarnation()).await.expect("each entry is whole");
+            let all = backups(repository, &incarnation())
+                .await
+                .expect("each entry is whole");
             let archived = inventory(repository, &incarnation()).await.expect("lists");
             assert_eq!(archived.wal_gaps(), [], "{case}, {}", repository.name());
             assert!(
@@ -273,7 +298,9 @@ mod bucket {
                 );
                 assert_restores(repository, entry, &case).await;
             }
-            let listed = dumps(repository, &incarnation()).await.expect("each entry is whole");
+            let listed = dumps(repository, &incarnation())
+                .await
+                .expect("each entry is whole");
             for id in &dumped {
                 assert!(listed.iter().any(|dump| dump.id == *id), "{case}: {id} is gone");
             }

@@ -1,7 +1,7 @@
 //! The invariants that must hold after every kill.
 
+use crate::test_data::{Records, Workspace, entries_for, incarnation, is_startable, segment_with};
 use crate::workload::{BACKUPS_KEPT, DUMPS_KEPT, key_state, secret};
-use crate::test_data::{Records, Workspace, incarnation, entries_for, segment_with, is_startable};
 use agent_core::pg::TimelineId;
 use repository::{
     BackupMetadata, Repository, Secret, backups, dumps, inventory, read_dump, rekey, restore_into, verify,
@@ -23,10 +23,7 @@ pub async fn check_invariants(workspace: &Workspace, records: Records, deep: boo
     if unfinished {
         let old = Secret::parse(&secret(key - 1)).expect("a key");
         let changed = rekey(&workspace.far(key), &old, |_| {}).await;
-        assert!(
-            changed.is_ok(),
-            "{case}: could not resume the rekey: {changed:?}"
-        );
+        assert!(changed.is_ok(), "{case}: could not resume the rekey: {changed:?}");
         workspace.record(&format!("rekeyed {key}"));
     }
     if entries_for::<String>(&journal, "far").is_empty() {
@@ -36,7 +33,9 @@ pub async fn check_invariants(workspace: &Workspace, records: Records, deep: boo
     for config in [workspace.near(), workspace.far(key)] {
         let repository = Repository::open(&config).await.expect("it is a repository");
         let case = format!("{case}, {}", config.name);
-        let all = backups(&repository, &incarnation()).await.expect("each entry is whole");
+        let all = backups(&repository, &incarnation())
+            .await
+            .expect("each entry is whole");
         check_acknowledged_writes(&repository, &journal, &all, records, deep, &case).await;
         check_dumps(&repository, &journal, &case).await;
         if deep {
@@ -109,7 +108,9 @@ async fn check_acknowledged_writes(
 }
 
 async fn check_dumps(repository: &Repository, journal: &[String], case: &str) {
-    let all = dumps(repository, &incarnation()).await.expect("each entry is whole");
+    let all = dumps(repository, &incarnation())
+        .await
+        .expect("each entry is whole");
     for dump in &all {
         let mut content = Vec::new();
         let read = read_dump(repository, dump, |piece| {
@@ -123,12 +124,21 @@ async fn check_dumps(repository: &Repository, journal: &[String], case: &str) {
             dump.id
         );
     }
-    for id in entries_for::<String>(journal, "dumped").iter().rev().take(DUMPS_KEPT - 1) {
+    for id in entries_for::<String>(journal, "dumped")
+        .iter()
+        .rev()
+        .take(DUMPS_KEPT - 1)
+    {
         assert!(all.iter().any(|dump| dump.id == *id), "{case}: {id} is gone");
     }
 }
 
-async fn verify_and_restore_all(repository: &Repository, all: &[BackupMetadata], records: Records, case: &str) {
+async fn verify_and_restore_all(
+    repository: &Repository,
+    all: &[BackupMetadata],
+    records: Records,
+    case: &str,
+) {
     let verified = verify(repository, &incarnation(), None, None, |_, _| {})
         .await
         .expect("reads");

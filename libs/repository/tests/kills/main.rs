@@ -6,19 +6,19 @@
 //! `PGCTL_KILL_ROUNDS` sets the number of kills and `PGCTL_KILL_SEED` the seed. The seed determines the operations and
 //! the kill delays, but a worker's progress depends on the machine.
 
-mod invariants;
 mod faulty_store;
-mod workload;
+mod invariants;
 mod test_data;
+mod workload;
 
-use workload::{run_worker, secret};
-use test_data::{SeededRng, Workspace};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use test_data::{SeededRng, Workspace};
+use workload::{run_worker, secret};
 
 const DIR_VARIABLE: &str = "PGCTL_KILLED_IN";
 const SEED_VARIABLE: &str = "PGCTL_KILLED_SEED";
@@ -73,9 +73,12 @@ fn kill_one(workspace: &Workspace, rng: &mut SeededRng) -> String {
         .expect("this test's program starts");
     // Wait for journal entries rather than a fixed time, because an operation takes milliseconds and its speed depends
     // on the machine.
-    let journal = workspace.read_journal().len() + 1 + usize::try_from(rng.next_below(MAX_ENTRIES_BEFORE_KILL)).expect("small");
+    let journal = workspace.read_journal().len()
+        + 1
+        + usize::try_from(rng.next_below(MAX_ENTRIES_BEFORE_KILL)).expect("small");
     let begun = Instant::now();
-    while workspace.read_journal().len() < journal && process.try_wait().expect("polls the worker").is_none() {
+    while workspace.read_journal().len() < journal && process.try_wait().expect("polls the worker").is_none()
+    {
         assert!(begun.elapsed() < TIMEOUT, "the worker makes no progress");
         std::thread::sleep(Duration::from_micros(200));
     }
@@ -135,7 +138,9 @@ async fn check_released(fixture: &str, records: test_data::Records) {
         .await
         .expect(fixture);
     invariants::check_invariants(&workspace, records, false, fixture).await;
-    let repository = repository::Repository::open(&workspace.near()).await.expect("opens");
+    let repository = repository::Repository::open(&workspace.near())
+        .await
+        .expect("opens");
     let remaining = repository::backups(&repository, &test_data::incarnation())
         .await
         .expect("lists");
@@ -150,7 +155,10 @@ async fn check_released(fixture: &str, records: test_data::Records) {
 
 #[test]
 fn acknowledged_writes_survive_random_kills() {
-    let (rounds, seed) = (env_number("PGCTL_KILL_ROUNDS", 200), env_number("PGCTL_KILL_SEED", 1));
+    let (rounds, seed) = (
+        env_number("PGCTL_KILL_ROUNDS", 200),
+        env_number("PGCTL_KILL_SEED", 1),
+    );
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

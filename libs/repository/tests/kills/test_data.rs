@@ -2,7 +2,7 @@
 //! must be.
 
 use agent_core::pg::{Lsn, SystemId, TimelineId};
-use repository::{IncarnationKey, RepositoryConfig, Segment, WalSource, WalFileContent, WalName};
+use repository::{IncarnationKey, RepositoryConfig, Segment, WalFileContent, WalName, WalSource};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -57,7 +57,10 @@ impl Workspace {
 
     /// Appends a journal entry for a started or acknowledged operation. It is a single write, so a kill cannot tear it.
     pub fn record(&self, entry: &str) {
-        let file = File::options().create(true).append(true).open(self.journal_path());
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.journal_path());
         let written = file.and_then(|mut file| file.write_all(format!("{entry}\n").as_bytes()));
         written.expect("a note");
     }

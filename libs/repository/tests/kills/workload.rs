@@ -1,10 +1,13 @@
 //! The workload of a worker process: it finishes what its predecessor left, then runs random operations until it is
 //! killed.
 
-use crate::test_data::{SeededRng, MIB, SYSTEM, Workspace, archive, incarnation, entries_for, segment, source};
+use crate::test_data::{
+    MIB, SYSTEM, SeededRng, Workspace, archive, entries_for, incarnation, segment, source,
+};
 use repository::{
-    RetentionPeriod, BackupIdentity, BackupWriter, Dump, DumpWriter, Error, Pin, RetentionPolicy, Repository, Secret, backups,
-    expire, expire_dumps, pin, pins, rekey, restore_into, restore_delta, finish_backup, unpin,
+    BackupIdentity, BackupWriter, Dump, DumpWriter, Error, Pin, Repository, RetentionPeriod, RetentionPolicy,
+    Secret, backups, expire, expire_dumps, finish_backup, pin, pins, rekey, restore_delta, restore_into,
+    unpin,
 };
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -21,8 +24,14 @@ pub fn now_ms() -> i64 {
 
 /// Returns the number of the encrypted repository's current key, and whether the change to it is unfinished.
 pub fn key_state(journal: &[String]) -> (u64, bool) {
-    let begun = entries_for::<u64>(journal, "rekeying").last().copied().unwrap_or(0);
-    let done = entries_for::<u64>(journal, "rekeyed").last().copied().unwrap_or(0);
+    let begun = entries_for::<u64>(journal, "rekeying")
+        .last()
+        .copied()
+        .unwrap_or(0);
+    let done = entries_for::<u64>(journal, "rekeyed")
+        .last()
+        .copied()
+        .unwrap_or(0);
     (begun, begun != done)
 }
 
@@ -135,7 +144,11 @@ impl Worker {
         {
             self.push_one(number).await?;
         }
-        let settled = [entries_for::<String>(&journal, "made"), entries_for(&journal, "lost")].concat();
+        let settled = [
+            entries_for::<String>(&journal, "made"),
+            entries_for(&journal, "lost"),
+        ]
+        .concat();
         for id in entries_for::<String>(&journal, "backup")
             .into_iter()
             .filter(|id| !settled.contains(id))
@@ -206,7 +219,15 @@ impl Worker {
         // No backup is running, so time may advance until unfinished ones count as abandoned.
         let days = 3 * i64::try_from(self.rng.next_below(2)).expect("small");
         for repository in self.both() {
-            expire(&repository, &incarnation(), &policy, now_ms() + days * DAY, &[], false).await?;
+            expire(
+                &repository,
+                &incarnation(),
+                &policy,
+                now_ms() + days * DAY,
+                &[],
+                false,
+            )
+            .await?;
         }
         Ok(())
     }

@@ -67,9 +67,13 @@ async fn handshake(client: &Credentials, server: &Credentials) -> Result<Caller,
 async fn agents_and_admins_with_same_secret_authenticate() {
     let files = Files::new();
     let secret_file = files.secret("own");
-    let caller = handshake(&agent(&secret_file), &agent(&secret_file)).await.expect("accepted");
+    let caller = handshake(&agent(&secret_file), &agent(&secret_file))
+        .await
+        .expect("accepted");
     assert_eq!(caller.role, Role::Agent);
-    let caller = handshake(&admin(&secret_file), &agent(&secret_file)).await.expect("let in");
+    let caller = handshake(&admin(&secret_file), &agent(&secret_file))
+        .await
+        .expect("let in");
     assert_eq!(caller.to_string(), "annb (admin)");
 }
 
@@ -146,7 +150,10 @@ async fn authenticates_with_external_pki() {
     assert!(!agent.refresh().expect("usable"));
     fs::write(&agent_files.certificate, "half a file").expect("written");
     assert!(agent.refresh().is_err());
-    assert!(handshake(&agent, &agent).await.is_ok(), "the previous certificate remains in use");
+    assert!(
+        handshake(&agent, &agent).await.is_ok(),
+        "the previous certificate remains in use"
+    );
     pki(&files, &authority, Caller::AGENT);
     assert!(agent.refresh().expect("usable"));
     assert!(handshake(&agent, &agent).await.is_ok());
@@ -156,7 +163,9 @@ async fn authenticates_with_external_pki() {
 async fn different_secret_gives_a_clear_error() {
     let files = Files::new();
     let (secret_file, other) = (files.secret("own"), files.secret("other"));
-    let refused = handshake(&agent(&other), &agent(&secret_file)).await.expect_err("refused");
+    let refused = handshake(&agent(&other), &agent(&secret_file))
+        .await
+        .expect_err("refused");
     assert!(refused.contains("different cluster secret"), "{refused}");
 }
 
@@ -164,10 +173,17 @@ async fn different_secret_gives_a_clear_error() {
 async fn user_credential_has_role_and_expiration() {
     let files = Files::new();
     let secret_file = files.secret("own");
-    let issue = |role, until| files.write("access", &issue_credential(&secret_file, "bob", role, until).expect("granted"));
+    let issue = |role, until| {
+        files.write(
+            "access",
+            &issue_credential(&secret_file, "bob", role, until).expect("granted"),
+        )
+    };
     let later = SystemTime::UNIX_EPOCH + Duration::from_secs(50_000_000_000);
     let file = issue(Role::Operator, later);
-    let caller = handshake(&admin(&file), &agent(&secret_file)).await.expect("accepted");
+    let caller = handshake(&admin(&file), &agent(&secret_file))
+        .await
+        .expect("accepted");
     assert_eq!(
         (caller.role, caller.name.as_deref()),
         (Role::Operator, Some("bob"))
@@ -178,11 +194,16 @@ async fn user_credential_has_role_and_expiration() {
     );
     let expired = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
     let file = issue(Role::Operator, expired);
-    let refused = handshake(&admin(&file), &agent(&secret_file)).await.expect_err("refused");
+    let refused = handshake(&admin(&file), &agent(&secret_file))
+        .await
+        .expect_err("refused");
     assert!(refused.to_lowercase().contains("expired"), "{refused}");
     assert!(issue_credential(&secret_file, "bob", Role::Agent, later).is_err());
     for name in ["", "Bob", "a.b", "-a", "a-", "a b"] {
-        assert!(issue_credential(&secret_file, name, Role::Viewer, later).is_err(), "{name:?}");
+        assert!(
+            issue_credential(&secret_file, name, Role::Viewer, later).is_err(),
+            "{name:?}"
+        );
     }
 }
 
@@ -207,8 +228,12 @@ async fn adjacent_rotation_steps_accept_each_other() {
         assert!(ahead.refresh().expect("usable"));
         assert!(!ahead.refresh().expect("usable"), "the file is unchanged");
         let late = agent(&late);
-        handshake(&ahead, &late).await.expect("the agent on the previous step accepts");
-        handshake(&late, &ahead).await.expect("the agent on the next step accepts");
+        handshake(&ahead, &late)
+            .await
+            .expect("the agent on the previous step accepts");
+        handshake(&late, &ahead)
+            .await
+            .expect("the agent on the next step accepts");
     }
     fs::write(&file, "rubbish").expect("writable");
     assert!(ahead.refresh().is_err());

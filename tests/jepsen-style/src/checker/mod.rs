@@ -8,8 +8,8 @@
 
 pub mod append;
 pub mod bank;
-pub mod loss_bound;
 pub mod copies;
+pub mod loss_bound;
 pub mod one_writer;
 pub mod operator;
 pub mod overload;

@@ -182,7 +182,11 @@ mod tests {
 
     #[test]
     fn a_hang_a_crash_or_a_stuck_procedure_is_a_violation() {
-        for end in [CommandOutcome::Hung, CommandOutcome::from_exit_code(Some(101)), CommandOutcome::from_exit_code(None)] {
+        for end in [
+            CommandOutcome::Hung,
+            CommandOutcome::from_exit_code(Some(101)),
+            CommandOutcome::from_exit_code(None),
+        ] {
             let log = log(&[("restart", CommandOutcome::Succeeded), ("reinit", end)]);
             assert_eq!(check(&log).outcome, Outcome::Violated);
         }

@@ -81,7 +81,10 @@ mod tests {
 
     #[test]
     fn ignores_write_sent_before_healing() {
-        assert_eq!(check(&[(5, 12)], &[quiet_period(10, 100)], 20).outcome, Outcome::Violated);
+        assert_eq!(
+            check(&[(5, 12)], &[quiet_period(10, 100)], 20).outcome,
+            Outcome::Violated
+        );
     }
 
     #[test]
@@ -94,7 +97,10 @@ mod tests {
 
     #[test]
     fn detects_missing_recovery() {
-        assert_eq!(check(&[], &[quiet_period(10, 100)], 20).outcome, Outcome::Violated);
+        assert_eq!(
+            check(&[], &[quiet_period(10, 100)], 20).outcome,
+            Outcome::Violated
+        );
     }
 
     #[test]

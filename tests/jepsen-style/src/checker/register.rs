@@ -217,7 +217,9 @@ fn relevant_ops<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
             (_, Reply::Value(value)) => {
                 seen.insert(value);
             }
-            (Call::Cas { .. }, Reply::Swapped(false)) => last_failed_cas = last_failed_cas.max(Some(op.returned)),
+            (Call::Cas { .. }, Reply::Swapped(false)) => {
+                last_failed_cas = last_failed_cas.max(Some(op.returned))
+            }
             (Call::Cas { from, .. }, _) => {
                 seen.insert(from);
             }
@@ -263,12 +265,7 @@ mod tests {
     }
 
     fn cas(from: u64, to: u64, swapped: bool, invoked: Nanos, returned: Nanos) -> Op {
-        op(
-            Call::Cas { from, to },
-            Reply::Swapped(swapped),
-            invoked,
-            returned,
-        )
+        op(Call::Cas { from, to }, Reply::Swapped(swapped), invoked, returned)
     }
 
     fn outcome(ops: &[Op]) -> Outcome {

@@ -16,7 +16,9 @@ pub struct StandbyPosition {
 impl StandbyPosition {
     /// Returns whether the standby must have replayed a commit at this LSN on this timeline.
     pub fn is_past(&self, timeline: u32, commit_lsn: u64) -> bool {
-        self.streaming_timeline.is_some_and(|streaming_timeline| streaming_timeline >= timeline) && self.replay_lsn >= commit_lsn
+        self.streaming_timeline
+            .is_some_and(|streaming_timeline| streaming_timeline >= timeline)
+            && self.replay_lsn >= commit_lsn
     }
 }
 
@@ -84,7 +86,10 @@ mod tests {
             at: 0,
             timeline: 3,
             commit_lsn: 100,
-            standby: StandbyPosition { replay_lsn, streaming_timeline },
+            standby: StandbyPosition {
+                replay_lsn,
+                streaming_timeline,
+            },
             seen,
         }
     }

@@ -136,14 +136,20 @@ async fn write_through(name: &str, proxy: SocketAddr, limit: Duration) -> Result
             let inserted = connection
                 .run("INSERT INTO jepsen_probe DEFAULT VALUES", attempt_timeout)
                 .await;
-            inserted.map(drop).map_err(|failed| anyhow!("{}", failed.message()))
+            inserted
+                .map(drop)
+                .map_err(|failed| anyhow!("{}", failed.message()))
         },
     )
     .await
 }
 
 /// Returns the server's rows as soon as no acknowledged row is missing, or after `limit`.
-async fn read_when_caught_up(server: SocketAddr, history: &History, limit: Duration) -> Result<BTreeMap<Element, u64>> {
+async fn read_when_caught_up(
+    server: SocketAddr,
+    history: &History,
+    limit: Duration,
+) -> Result<BTreeMap<Element, u64>> {
     let end = Instant::now() + limit;
     loop {
         let rows = read_set(server).await;

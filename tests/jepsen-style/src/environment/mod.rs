@@ -75,7 +75,11 @@ impl Environment {
     ///
     /// # Errors
     /// A program is not installed, or does not become ready.
-    pub async fn start(cluster: &Cluster, pooler_endpoint: PoolerEndpoint, proxy: SocketAddr) -> Result<Environment> {
+    pub async fn start(
+        cluster: &Cluster,
+        pooler_endpoint: PoolerEndpoint,
+        proxy: SocketAddr,
+    ) -> Result<Environment> {
         let lab = cluster.lab();
         let postgres = cluster.node("n1").config.postgres.as_ref();
         let bin_dir = postgres.context("n1 is a data node")?.bin_dir.clone();
@@ -87,7 +91,8 @@ impl Environment {
         let environment = Environment {
             standby_cluster: start_standby_cluster(cluster, &bin_dir).await?,
             subscriber: start_subscriber(cluster, &bin_dir).await?,
-            pooler: Pgbouncer::start(lab, pooler_endpoint.host, pooler_endpoint.port, proxy, &generated).await?,
+            pooler: Pgbouncer::start(lab, pooler_endpoint.host, pooler_endpoint.port, proxy, &generated)
+                .await?,
             restored: Server::new(lab, "restored", &bin_dir).await?,
             proxy,
             bin_dir,

@@ -75,7 +75,8 @@ impl Clocks {
         let clock = offset_file(node);
         // Write and rename, so that a concurrent reader sees either the old or the new offset.
         let temp_file = clock.with_extension("new");
-        fs::write(&temp_file, offset_s.to_string()).with_context(|| format!("cannot write {}", temp_file.display()))?;
+        fs::write(&temp_file, offset_s.to_string())
+            .with_context(|| format!("cannot write {}", temp_file.display()))?;
         fs::rename(&temp_file, &clock).with_context(|| format!("cannot write {}", clock.display()))
     }
 }

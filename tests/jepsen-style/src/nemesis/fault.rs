@@ -226,7 +226,10 @@ mod tests {
     #[test]
     fn unknown_name_error_lists_valid_names() {
         let message = choose(&names(&["meteor"])).expect_err("no such thing");
-        assert!(message.contains("meteor") && message.contains("power-cut"), "{message}");
+        assert!(
+            message.contains("meteor") && message.contains("power-cut"),
+            "{message}"
+        );
     }
 
     #[test]

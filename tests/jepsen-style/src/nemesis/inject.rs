@@ -1,9 +1,9 @@
 //! Injects the faults of a schedule and heals them.
 
+use super::capabilities::Capabilities;
 use super::clock::Clocks;
 use super::disk::{self, Disks, Stall};
 use super::fault::{Family, Fault};
-use super::capabilities::Capabilities;
 use super::operator::{self, Undo};
 use super::schedule::{PlannedFault, Step};
 use super::{network, process, targets};
@@ -55,7 +55,13 @@ pub struct Nemesis {
 
 impl Nemesis {
     /// Creates the nemesis for a running cluster.
-    pub fn new(cluster: Cluster, capabilities: Capabilities, disks: Disks, clocks: Clocks, profile: &str) -> Nemesis {
+    pub fn new(
+        cluster: Cluster,
+        capabilities: Capabilities,
+        disks: Disks,
+        clocks: Clocks,
+        profile: &str,
+    ) -> Nemesis {
         Nemesis {
             cluster,
             capabilities,

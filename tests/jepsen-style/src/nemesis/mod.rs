@@ -1,9 +1,9 @@
 //! The nemesis: defines faults, schedules them, injects them and heals them.
 
+mod capabilities;
 mod clock;
 mod disk;
 mod fault;
-mod capabilities;
 mod inject;
 mod network;
 mod operator;
@@ -12,9 +12,9 @@ mod process;
 mod schedule;
 mod targets;
 
+pub use capabilities::Capabilities;
 pub use clock::Clocks;
 pub use disk::{Disks, remove_set_aside};
 pub use fault::{Family, Fault, choose};
-pub use capabilities::Capabilities;
 pub use inject::{InjectedFault, Nemesis, panics};
 pub use schedule::{PlannedFault, Rest, Step, TargetRole, around_deadlines, schedule};

@@ -70,7 +70,10 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
             .shape(&endpoint()?, Shape::Datagrams { bytes: 150 })?,
         Fault::Delay => {
             let ms = 20 + (pick % 200) as u32;
-            cluster.lab().network()?.shape(&endpoint()?, Shape::Delay { ms })?;
+            cluster
+                .lab()
+                .network()?
+                .shape(&endpoint()?, Shape::Delay { ms })?;
             return Ok(format!("{node}, {ms} ms"));
         }
         _ => bail!("{} is no fault of the network", fault.name()),

@@ -149,7 +149,11 @@ async fn promote_manually(cluster: &Cluster, node: &str, pick: u64) -> Result<St
         standby.signal_agent(Signal::SIGKILL)?;
     }
     // Do not wait for the promotion, because the agent would stop the server before it could reply.
-    let promoted = timeout(COMMAND_TIMEOUT, lab::sql::value(server, "SELECT pg_promote(false)")).await;
+    let promoted = timeout(
+        COMMAND_TIMEOUT,
+        lab::sql::value(server, "SELECT pg_promote(false)"),
+    )
+    .await;
     promoted.context("pg_promote() does not answer")??;
     let agent = if without_agent { ", without an agent" } else { "" };
     Ok(format!("{}{agent}", standby.name()))
@@ -191,7 +195,10 @@ pub async fn undo(cluster: &mut Cluster, undo: &Undo) -> Result<()> {
                 &["member", "remove", name, "--yes"],
             ];
             for args in commands {
-                wait_until(&format!("pgctl {}", args.join(" ")), RETRY_TIMEOUT, || run_pgctl(cluster_ref, args)).await?;
+                wait_until(&format!("pgctl {}", args.join(" ")), RETRY_TIMEOUT, || {
+                    run_pgctl(cluster_ref, args)
+                })
+                .await?;
             }
             drop(cluster.remove_node(name));
             Ok(())

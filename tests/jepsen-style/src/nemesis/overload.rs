@@ -63,7 +63,8 @@ pub async fn run(cluster: &Cluster, duration: Duration) -> Result<Observations> 
         observations.load_averages.push(load_average()?);
         for node in cluster.nodes() {
             if let Some(leader) = raft_leader(node).await {
-                observations.leaders
+                observations
+                    .leaders
                     .entry(node.name().to_owned())
                     .or_default()
                     .push(leader);

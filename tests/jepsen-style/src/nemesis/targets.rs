@@ -14,7 +14,10 @@ pub async fn resolve(cluster: &Cluster, role: TargetRole, pick: u64) -> String {
     let pick_from = |names: Vec<&str>| names[(pick % names.len() as u64) as usize].to_owned();
     let data_nodes = || cluster.data_nodes().map(lab::Node::name).collect::<Vec<&str>>();
     match role {
-        TargetRole::Primary => cluster.primary().await.unwrap_or_else(|_| pick_from(data_nodes())),
+        TargetRole::Primary => cluster
+            .primary()
+            .await
+            .unwrap_or_else(|_| pick_from(data_nodes())),
         TargetRole::Standby => {
             let primary = cluster.primary().await.unwrap_or_default();
             pick_from(data_nodes().into_iter().filter(|name| *name != primary).collect())

@@ -203,7 +203,11 @@ async fn failover(session: &Session, rng: &mut Rng) {
     let target = standby(session, rng).await;
     let no_primary =
         || async { (standbys(session).await.len() == session.setup().nodes.len()).then_some(()) };
-    if session.poll_for(Duration::from_secs(12), no_primary).await.is_some() {
+    if session
+        .poll_for(Duration::from_secs(12), no_primary)
+        .await
+        .is_some()
+    {
         sleep(Duration::from_millis(rng.between(0, 3_000))).await;
     }
     session.run(&["failover", "--yes", "--to", &target]).await;

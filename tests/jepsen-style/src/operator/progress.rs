@@ -91,7 +91,9 @@ pub async fn check_all_finished(session: &Session) {
         }
         Ok(())
     };
-    session.retry_until_ok("no procedure is in progress", finished).await;
+    session
+        .retry_until_ok("no procedure is in progress", finished)
+        .await;
 }
 
 #[cfg(test)]

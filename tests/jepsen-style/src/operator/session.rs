@@ -159,7 +159,10 @@ impl Session {
             Some(limit) => timeout(limit, pgctl.output(args))
                 .await
                 .map_err(|_| CommandOutcome::Interrupted),
-            None => self.with_budget(pgctl.output(args)).await.ok_or(CommandOutcome::Hung),
+            None => self
+                .with_budget(pgctl.output(args))
+                .await
+                .ok_or(CommandOutcome::Hung),
         };
         let (end, message) = match output {
             Ok(Ok(output)) if output.status.success() => (CommandOutcome::Succeeded, String::new()),
@@ -167,7 +170,10 @@ impl Session {
             Ok(Ok(output)) if one_line(&output.stderr).contains("is in the past") => {
                 (CommandOutcome::Failed, error_text(&output))
             }
-            Ok(Ok(output)) => (CommandOutcome::from_exit_code(output.status.code()), error_text(&output)),
+            Ok(Ok(output)) => (
+                CommandOutcome::from_exit_code(output.status.code()),
+                error_text(&output),
+            ),
             Ok(Err(error)) => (CommandOutcome::Crashed, error.to_string()),
             Err(CommandOutcome::Hung) => (CommandOutcome::Hung, self.explain().await),
             Err(end) => (end, String::new()),

@@ -86,10 +86,7 @@ pub async fn save(
 async fn save_cluster(cluster: &Cluster, dir: &Path) -> Result<()> {
     make_dir(dir)?;
     for node in cluster.nodes() {
-        copy(
-            &node.log_path(),
-            &dir.join(format!("{}-agent.log", node.name())),
-        )?;
+        copy(&node.log_path(), &dir.join(format!("{}-agent.log", node.name())))?;
         if let Ok(data) = node.data_dir() {
             for entry in fs::read_dir(data.with_extension("log"))
                 .into_iter()

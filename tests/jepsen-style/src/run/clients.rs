@@ -7,7 +7,8 @@ use crate::checker::one_writer::Ack;
 use crate::checker::{register, set, stale};
 use crate::rng::Rng;
 use crate::workload::{
-    Append, Bank, Client, Kind, ClientProgress, Procedure, ReadAfterWrite, Register, Route, ClientLog, Set, Timing, Workload,
+    Append, Bank, Client, ClientLog, ClientProgress, Kind, Procedure, ReadAfterWrite, Register, Route, Set,
+    Timing, Workload,
 };
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
@@ -36,11 +37,11 @@ pub struct History {
 impl History {
     /// Counts the calls with an unknown outcome, in the workloads that record them.
     pub fn unknown(&self) -> u64 {
-        let ops = self
-            .ops
+        let ops = self.ops.iter().filter(|op| op.reply == register::Reply::Unknown);
+        let txns = self
+            .txns
             .iter()
-            .filter(|op| op.reply == register::Reply::Unknown);
-        let txns = self.txns.iter().filter(|txn| txn.outcome == append::TxnOutcome::Unknown);
+            .filter(|txn| txn.outcome == append::TxnOutcome::Unknown);
         (self.set.unknown.len() + ops.count() + txns.count()) as u64
     }
 }
@@ -114,13 +115,25 @@ impl Clients {
                 };
                 match kind {
                     Kind::Set => clients.add(spec, Set::new(number), FinishedWorkload::Set),
-                    Kind::Register => clients.add(spec, Register::new(number, keys, calls), FinishedWorkload::Register),
+                    Kind::Register => clients.add(
+                        spec,
+                        Register::new(number, keys, calls),
+                        FinishedWorkload::Register,
+                    ),
                     Kind::Append => {
-                        clients.add(spec, Append::new(&name, number, keys, txns), FinishedWorkload::Append);
+                        clients.add(
+                            spec,
+                            Append::new(&name, number, keys, txns),
+                            FinishedWorkload::Append,
+                        );
                     }
                     Kind::Bank => clients.add(spec, Bank::new(&name), FinishedWorkload::Bank),
                     Kind::ReadAfterWrite => {
-                        clients.add(spec, ReadAfterWrite::new(number, &servers), FinishedWorkload::ReadAfterWrite);
+                        clients.add(
+                            spec,
+                            ReadAfterWrite::new(number, &servers),
+                            FinishedWorkload::ReadAfterWrite,
+                        );
                     }
                     Kind::Procedure => clients.add(spec, Procedure::new(number), FinishedWorkload::Procedure),
                 }
@@ -152,7 +165,9 @@ impl Clients {
         let workload_progress = Arc::clone(self.progress_by_workload.entry(spec.kind).or_default());
         let stopped = spec.stopped;
         let task = tokio::spawn(async move {
-            let (workload, log) = client.run(&[&*total_progress, &*workload_progress], stopped).await;
+            let (workload, log) = client
+                .run(&[&*total_progress, &*workload_progress], stopped)
+                .await;
             (finish(workload), log)
         });
         self.tasks.push((spec.kind, task));
@@ -175,7 +190,8 @@ impl Clients {
                 *history.failures.entry(why).or_default() += times;
             }
             match finished {
-                FinishedWorkload::Set(Set { history: set, .. }) | FinishedWorkload::Procedure(Procedure { history: set, .. }) => {
+                FinishedWorkload::Set(Set { history: set, .. })
+                | FinishedWorkload::Procedure(Procedure { history: set, .. }) => {
                     history.set.acked.extend(set.acked);
                     history.set.unknown.extend(set.unknown);
                 }

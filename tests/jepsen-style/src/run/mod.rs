@@ -1,11 +1,11 @@
 //! Performs one run: starts a cluster and clients, injects faults, and checks the result.
 
-mod clients;
 mod artifacts;
+mod clients;
 mod options;
-mod timeline_svg;
 mod report;
 mod summary;
+mod timeline_svg;
 mod verdict;
 
 pub use clients::{Clients, History};
@@ -14,13 +14,14 @@ pub use report::print;
 pub use summary::Summary;
 
 use crate::checker::{Nanos, Outcome, operator};
-use crate::environment::{self, PoolerEndpoint, Environment, Inspection};
+use crate::environment::{self, Environment, Inspection, PoolerEndpoint};
 use crate::nemesis::{
-    Clocks, Disks, Fault, Capabilities, InjectedFault, Nemesis, Rest, Step, around_deadlines, overload, panics, schedule,
+    Capabilities, Clocks, Disks, Fault, InjectedFault, Nemesis, Rest, Step, around_deadlines, overload,
+    panics, schedule,
 };
 use crate::operator::Operator;
 use crate::rng::Rng;
-use crate::workload::{Kind, FinalData, ClientProgress, Route, prepare, read_tables};
+use crate::workload::{ClientProgress, FinalData, Kind, Route, prepare, read_tables};
 use agent_core::timing::TimingProfile;
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Backend, Cluster, DEADLINE, Haproxy, Lab, Mono, wait_until};
@@ -75,7 +76,10 @@ pub async fn run(options: &Options) -> Result<Summary> {
     let seed = options
         .seed
         .unwrap_or_else(|| Rng::new(Mono::now().nanos()).below(1_000_000));
-    log_progress(&format!("seed {seed}; repeat with: {}", options.repeat_command(seed)));
+    log_progress(&format!(
+        "seed {seed}; repeat with: {}",
+        options.repeat_command(seed)
+    ));
     let (kinds, mut skipped) = (options.kinds()?, Vec::new());
     let actions = options.actions()?;
     let budget = Duration::from_secs(options.budget);
@@ -110,7 +114,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
     }
     let (injected, overloaded) = if options.overload() {
         let at = Mono::now().nanos();
-        let observations = Box::pin(overload::run(&nemesis.cluster, Duration::from_secs(options.time))).await?;
+        let observations =
+            Box::pin(overload::run(&nemesis.cluster, Duration::from_secs(options.time))).await?;
         let injected = InjectedFault {
             step: 1,
             fault: overload::NAME,
@@ -122,7 +127,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
         (vec![injected], Some(observations))
     } else {
         let mut profiles = TimingProfile::ALL.into_iter();
-        let deadline_profile = profiles.find(|profile| options.around_deadlines && profile.name() == options.profile);
+        let deadline_profile =
+            profiles.find(|profile| options.around_deadlines && profile.name() == options.profile);
         let steps = schedule(schedule_rng, faults).map(move |step| match deadline_profile {
             Some(profile) => around_deadlines(step, &profile.timing()),
             None => step,
@@ -200,7 +206,9 @@ pub async fn run(options: &Options) -> Result<Summary> {
             lab::forbid_retry(format!("{finding:?}"));
         }
     }
-    findings.extend(overloaded.map(|observations| crate::checker::overload::check(&observations, &record.epochs)));
+    findings.extend(
+        overloaded.map(|observations| crate::checker::overload::check(&observations, &record.epochs)),
+    );
     let mut summary = summary::build(options, seed, &record, findings, began.elapsed());
     if !summary.held || options.keep {
         let artifact_dir = artifacts::save(
@@ -282,13 +290,15 @@ async fn set_up(
             .await?;
     }
     let capabilities = Capabilities::detect(&cluster, &disks, clocks.is_enabled(), &options.mode);
-    let chosen = faults.into_iter().filter(|fault| match fault.missing_requirement(&capabilities) {
-        Some(what) => {
-            skipped.push((fault.name().to_owned(), format!("needs {what}")));
-            false
-        }
-        None => true,
-    });
+    let chosen = faults
+        .into_iter()
+        .filter(|fault| match fault.missing_requirement(&capabilities) {
+            Some(what) => {
+                skipped.push((fault.name().to_owned(), format!("needs {what}")));
+                false
+            }
+            None => true,
+        });
     let chosen: Vec<Fault> = chosen.collect();
     ensure!(
         options.overload() || !chosen.is_empty(),
@@ -467,7 +477,8 @@ async fn max_lag_bytes(cluster: &Cluster) -> u64 {
     let config = pgctl_json(cluster, &["config", "show", "-o", "json"]).await;
     let all = config["settings"].as_array().cloned().unwrap_or_default();
     let setting = all.iter().find(|setting| setting["key"] == "max_lag_bytes");
-    setting.and_then(|setting| setting["value"].as_str()?.parse().ok())
+    setting
+        .and_then(|setting| setting["value"].as_str()?.parse().ok())
         .unwrap_or(0)
 }
 

@@ -76,7 +76,13 @@ pub struct PrimaryPeriodSummary {
 }
 
 /// Computes the summary of a run.
-pub fn build(options: &Options, seed: u64, record: &RunRecord, findings: Vec<Finding>, took: Duration) -> Summary {
+pub fn build(
+    options: &Options,
+    seed: u64,
+    record: &RunRecord,
+    findings: Vec<Finding>,
+    took: Duration,
+) -> Summary {
     let since = |at: Nanos| at.saturating_sub(record.run.0) as f64 / 1e9;
     let acked: Vec<Nanos> = record.history.acks.iter().map(|ack| ack.acked).collect();
     let (gap_from, gap) = longest_gap(&acked, record.run, record.run.0, record.run.1);

@@ -43,10 +43,7 @@ fn draw(summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> String {
         let first_line = violation.lines().next().unwrap_or_default();
         let y = bottom + 40.0 + at as f64 * ROW_HEIGHT;
         let text = escaped(first_line);
-        let _ = writeln!(
-            chart.body,
-            r##"<text x="10" y="{y}" fill="#c00">{text}</text>"##
-        );
+        let _ = writeln!(chart.body, r##"<text x="10" y="{y}" fill="#c00">{text}</text>"##);
     }
     let height = bottom + 60.0 + summary.violations.len() as f64 * ROW_HEIGHT;
     let verdict = if summary.held { "held" } else { "VIOLATED" };
@@ -136,7 +133,11 @@ impl Chart {
 
     /// Draws one row per server with the periods in which it was primary.
     fn primaries(&mut self, summary: &Summary) {
-        let mut servers: Vec<&str> = summary.reigns.iter().map(|period| period.server.as_str()).collect();
+        let mut servers: Vec<&str> = summary
+            .reigns
+            .iter()
+            .map(|period| period.server.as_str())
+            .collect();
         servers.sort_unstable();
         servers.dedup();
         for server in servers {

@@ -3,10 +3,10 @@
 use super::{Options, RunRecord};
 use crate::checker::recovery::QuietPeriod;
 use crate::checker::{
-    Finding, Nanos, append, bank, loss_bound, copies, one_writer, operator, recovery, register, set, stale,
+    Finding, Nanos, append, bank, copies, loss_bound, one_writer, operator, recovery, register, set, stale,
 };
 use crate::nemesis::InjectedFault;
-use crate::workload::{ACCOUNTS, Kind, FinalData, TOTAL};
+use crate::workload::{ACCOUNTS, FinalData, Kind, TOTAL};
 
 /// The step budget of the linearizability search for one register.
 const MAX_SEARCH_STEPS: u64 = 2_000_000;
@@ -51,7 +51,9 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
     for kind in kinds {
         match kind {
             Kind::Set | Kind::Procedure if rows != Some(kind) => {}
-            Kind::Set | Kind::Procedure if synchronous => findings.push(set::check(&history.set, &final_data.set)),
+            Kind::Set | Kind::Procedure if synchronous => {
+                findings.push(set::check(&history.set, &final_data.set))
+            }
             Kind::Set | Kind::Procedure => {
                 let lost = set::lost(&history.set, &final_data.set).count() as u64;
                 let acked = history.set.acked.len() as u64;
@@ -64,7 +66,10 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
                 ));
             }
             Kind::Register if synchronous => {
-                findings.push(register::check(&register_ops(record, final_data), MAX_SEARCH_STEPS));
+                findings.push(register::check(
+                    &register_ops(record, final_data),
+                    MAX_SEARCH_STEPS,
+                ));
             }
             Kind::Append if synchronous => findings.push(append::check(&history.txns, &final_data.lists)),
             Kind::ReadAfterWrite if synchronous => {
@@ -115,7 +120,12 @@ fn read_after_write(options: &Options, record: &RunRecord) -> Finding {
 fn check_run(options: &Options, kinds: &[Kind], record: &RunRecord) -> Finding {
     let mut finding = Finding::new("the run itself", record.injected.len() as u64);
     for kind in kinds {
-        let acked = record.history.acked_by_workload.get(kind.name()).copied().unwrap_or(0);
+        let acked = record
+            .history
+            .acked_by_workload
+            .get(kind.name())
+            .copied()
+            .unwrap_or(0);
         let needed = 2 * traffic_seconds(options);
         if acked < needed {
             finding.violated(format!(
@@ -209,8 +219,15 @@ mod tests {
 
     #[test]
     fn quiet_periods_exist_only_between_steps() {
-        let quiet_periods = quiet_periods(&[injected(1, 10, 30), injected(1, 12, 30), injected(2, 50, 60)], 70, 100);
-        let spans: Vec<(Nanos, Nanos)> = quiet_periods.iter().map(|period| (period.from, period.to)).collect();
+        let quiet_periods = quiet_periods(
+            &[injected(1, 10, 30), injected(1, 12, 30), injected(2, 50, 60)],
+            70,
+            100,
+        );
+        let spans: Vec<(Nanos, Nanos)> = quiet_periods
+            .iter()
+            .map(|period| (period.from, period.to))
+            .collect();
         assert_eq!(spans, [(30, 50), (60, 70), (70, 100)]);
     }
 }

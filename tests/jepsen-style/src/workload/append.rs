@@ -1,8 +1,10 @@
 //! The list append workload: serializable transactions of one to four steps.
 
 use super::client::{Attempt, Timing, Workload, now};
-use super::connection::{CONFIRM, StatementError, ClientConnection, Rows, TIMELINE, first_row_field, parse_timeline};
-use crate::checker::append::{TxnOutcome, Step, Txn};
+use super::connection::{
+    CONFIRM, ClientConnection, Rows, StatementError, TIMELINE, first_row_field, parse_timeline,
+};
+use crate::checker::append::{Step, Txn, TxnOutcome};
 use crate::rng::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,7 +48,8 @@ impl Append {
     ) -> Result<u32, StatementError> {
         let calls = self.shared_txn_count.fetch_add(1, Ordering::Relaxed);
         let generation = calls / (TXNS_PER_LIST * ACTIVE_LISTS);
-        connection.run("BEGIN ISOLATION LEVEL SERIALIZABLE", timing.statement)
+        connection
+            .run("BEGIN ISOLATION LEVEL SERIALIZABLE", timing.statement)
             .await?;
         for _ in 0..rng.between(1, 4) {
             let list = (generation * ACTIVE_LISTS + rng.below(ACTIVE_LISTS)).min(self.lists - 1) as u32;
@@ -61,14 +64,17 @@ impl Append {
                 let select = format!("SELECT v FROM jepsen_append WHERE k = {list}");
                 let rows = connection.run(&select, timing.statement).await?;
                 let Some(elements) = parse_elements(first_row_field(&rows, 0)) else {
-                    return Err(StatementError::Broken(format!("list {list} is not there: {rows:?}")));
+                    return Err(StatementError::Broken(format!(
+                        "list {list} is not there: {rows:?}"
+                    )));
                 };
                 txn.steps.push(Step::Read { list, elements });
             }
         }
         let confirm = format!("SELECT {TIMELINE}, {CONFIRM}");
         let rows: Rows = connection.run(&confirm, timing.statement).await?;
-        parse_timeline(first_row_field(&rows, 0)).ok_or_else(|| StatementError::Broken("an answer without a timeline".to_owned()))
+        parse_timeline(first_row_field(&rows, 0))
+            .ok_or_else(|| StatementError::Broken("an answer without a timeline".to_owned()))
     }
 }
 

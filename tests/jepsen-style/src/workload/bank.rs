@@ -2,7 +2,9 @@
 
 use super::append::roll_back;
 use super::client::{Attempt, Timing, Workload, now};
-use super::connection::{CONFIRM, StatementError, ClientConnection, TIMELINE, first_row_field, parse_timeline};
+use super::connection::{
+    CONFIRM, ClientConnection, StatementError, TIMELINE, first_row_field, parse_timeline,
+};
 use crate::checker::bank::Read;
 use crate::rng::Rng;
 use std::collections::BTreeMap;
@@ -70,12 +72,21 @@ impl Workload for Bank {
 }
 
 /// Transfers `amount` if the balance allows it, without committing. Returns the server's timeline.
-async fn transfer(connection: &ClientConnection, timing: &Timing, from: u64, to: u64, amount: u64) -> Result<u32, StatementError> {
-    connection.run("BEGIN ISOLATION LEVEL SERIALIZABLE", timing.statement)
+async fn transfer(
+    connection: &ClientConnection,
+    timing: &Timing,
+    from: u64,
+    to: u64,
+    amount: u64,
+) -> Result<u32, StatementError> {
+    connection
+        .run("BEGIN ISOLATION LEVEL SERIALIZABLE", timing.statement)
         .await?;
     let select = format!("SELECT balance FROM jepsen_bank WHERE account = {from}");
     let rows = connection.run(&select, timing.statement).await?;
-    let balance: u64 = first_row_field(&rows, 0).and_then(|text| text.parse().ok()).unwrap_or(0);
+    let balance: u64 = first_row_field(&rows, 0)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0);
     if balance >= amount {
         for (account, sign) in [(from, '-'), (to, '+')] {
             let update =
@@ -86,7 +97,8 @@ async fn transfer(connection: &ClientConnection, timing: &Timing, from: u64, to:
     let rows = connection
         .run(&format!("SELECT {TIMELINE}, {CONFIRM}"), timing.statement)
         .await?;
-    parse_timeline(first_row_field(&rows, 0)).ok_or_else(|| StatementError::Broken("an answer without a timeline".to_owned()))
+    parse_timeline(first_row_field(&rows, 0))
+        .ok_or_else(|| StatementError::Broken("an answer without a timeline".to_owned()))
 }
 
 /// Parses balances in the format `0 100,1 95`.

@@ -53,7 +53,12 @@ pub struct Write {
 /// Generates a client's calls and records their results.
 pub trait Workload: Send {
     /// Makes one call and records what the checkers need.
-    fn call(&mut self, connection: &ClientConnection, rng: &mut Rng, timing: &Timing) -> impl Future<Output = Attempt> + Send;
+    fn call(
+        &mut self,
+        connection: &ClientConnection,
+        rng: &mut Rng,
+        timing: &Timing,
+    ) -> impl Future<Output = Attempt> + Send;
 
     /// Returns the server that acknowledged the last call, if the call queried it. Otherwise the connection's initial
     /// server is assumed.
@@ -101,7 +106,11 @@ pub struct Client<W> {
 
 impl<W: Workload> Client<W> {
     /// Runs until `stopped` is set, reconnecting after failures. Updates every counter in `progress`.
-    pub async fn run(mut self, progress: &[&ClientProgress], stopped: watch::Receiver<bool>) -> (W, ClientLog) {
+    pub async fn run(
+        mut self,
+        progress: &[&ClientProgress],
+        stopped: watch::Receiver<bool>,
+    ) -> (W, ClientLog) {
         let mut log = ClientLog::default();
         while !*stopped.borrow() {
             match self.route.connect(self.timing.connect).await {
@@ -163,7 +172,13 @@ impl<W: Workload> Client<W> {
         None
     }
 
-    fn record_ack(&self, write: Write, connection: &ClientConnection, progress: &[&ClientProgress], log: &mut ClientLog) {
+    fn record_ack(
+        &self,
+        write: Write,
+        connection: &ClientConnection,
+        progress: &[&ClientProgress],
+        log: &mut ClientLog,
+    ) {
         log.acks.push(Ack {
             sent: write.sent,
             acked: write.acked,

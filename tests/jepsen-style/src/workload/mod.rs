@@ -16,13 +16,13 @@ mod tables;
 
 pub use append::Append;
 pub use bank::{ACCOUNTS, Bank, TOTAL};
-pub use client::{Attempt, Client, ClientProgress, ClientLog, Timing, Workload};
-pub use connection::{StatementError, ClientConnection, Route, Rows};
+pub use client::{Attempt, Client, ClientLog, ClientProgress, Timing, Workload};
+pub use connection::{ClientConnection, Route, Rows, StatementError};
 pub use procedure::Procedure;
 pub use read_after_write::ReadAfterWrite;
 pub use register::Register;
 pub use set::Set;
-pub use tables::{FinalData, prepare, read_tables, read_set};
+pub use tables::{FinalData, prepare, read_set, read_tables};
 
 /// The kind of workload.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -65,7 +65,9 @@ impl Procedure {
         for (acked, notice) in notices {
             if let Some((seq, timeline, began)) = parse_commit_notice(&notice) {
                 self.history.acked.insert((self.number, seq));
-                let sent = Mono::from_wall_clock(began).nanos().saturating_sub(CLOCK_SLACK_NS);
+                let sent = Mono::from_wall_clock(began)
+                    .nanos()
+                    .saturating_sub(CLOCK_SLACK_NS);
                 writes.push(Write {
                     sent: sent.min(acked),
                     acked,
@@ -105,7 +107,11 @@ impl Workload for Procedure {
 fn parse_commit_notice(notice: &str) -> Option<(u64, u32, u64)> {
     let mut words = notice.strip_prefix("committed ")?.split(' ');
     let (seq, written_on, began) = (words.next()?, words.next(), words.next()?);
-    Some((seq.parse().ok()?, parse_timeline(written_on)?, began.parse().ok()?))
+    Some((
+        seq.parse().ok()?,
+        parse_timeline(written_on)?,
+        began.parse().ok()?,
+    ))
 }
 
 #[cfg(test)]
@@ -124,7 +130,8 @@ mod tests {
     #[test]
     fn commit_notice_marks_row_as_acknowledged() {
         let mut procedure = Procedure::new(1);
-        let writes = procedure.record_commits(vec![(now(), "committed 5 00000002 1760000000000000".to_owned())]);
+        let writes =
+            procedure.record_commits(vec![(now(), "committed 5 00000002 1760000000000000".to_owned())]);
         assert_eq!(writes.len(), 1);
         assert!(procedure.history.acked.contains(&(1, 5)));
     }

@@ -2,7 +2,7 @@
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::connection::{ClientConnection, Route, TIMELINE, first_row_field, parse_timeline};
-use crate::checker::stale::{StandbyRead, StandbyPosition, parse_lsn};
+use crate::checker::stale::{StandbyPosition, StandbyRead, parse_lsn};
 use crate::rng::Rng;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -55,7 +55,9 @@ impl ReadAfterWrite {
         if target.connection.is_none() {
             target.connection = target.route.connect(timing.connect).await.ok();
         }
-        let Some(connection) = &target.connection else { return };
+        let Some(connection) = &target.connection else {
+            return;
+        };
         let select = format!(
             "SELECT count(*) FROM jepsen_read_after_write WHERE client = {} AND seq = {}",
             self.number, self.seq
@@ -108,7 +110,11 @@ impl Workload for ReadAfterWrite {
         let position = connection
             .run("SELECT pg_current_wal_insert_lsn()", timing.statement)
             .await;
-        if let Some(commit_lsn) = position.ok().as_ref().and_then(|rows| parse_lsn(first_row_field(rows, 0)?)) {
+        if let Some(commit_lsn) = position
+            .ok()
+            .as_ref()
+            .and_then(|rows| parse_lsn(first_row_field(rows, 0)?))
+        {
             let index = rng.below(self.standbys.len() as u64) as usize;
             self.read_on_standby(index, commit_lsn, written_on, timing).await;
         }

@@ -2,7 +2,7 @@
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::connection::{CONFIRM, ClientConnection, Rows, TIMELINE, first_row_field, parse_timeline};
-use crate::checker::register::{Reply, Call, Op};
+use crate::checker::register::{Call, Op, Reply};
 use crate::rng::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,7 +52,11 @@ impl Register {
         if choice == 1 {
             return (key, Call::Write(to));
         }
-        let from = if self.last_seen.0 == key { self.last_seen.1 } else { 0 };
+        let from = if self.last_seen.0 == key {
+            self.last_seen.1
+        } else {
+            0
+        };
         (key, Call::Cas { from, to })
     }
 }

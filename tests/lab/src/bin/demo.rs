@@ -204,7 +204,8 @@ fn print_inspection_help(cluster: &Cluster, haproxy: &Haproxy, stop_script: &Pat
     if let Some(secret) = &cluster.secret {
         print_detail(&format!("export PGCTL_SECRET_FILE={}", secret.display()));
     }
-    let pgctl = lab::binaries::pgctl_binary("pgctl").map_or("pgctl".to_owned(), |path| path.display().to_string());
+    let pgctl =
+        lab::binaries::pgctl_binary("pgctl").map_or("pgctl".to_owned(), |path| path.display().to_string());
     for command in [
         "list --watch",
         "explain",

@@ -113,7 +113,9 @@ impl History {
             }
         }
         self.acks.iter().find_map(|late| {
-            let newer = first_by_timeline.range(late.timeline + 1..).map(|(_, first)| *first);
+            let newer = first_by_timeline
+                .range(late.timeline + 1..)
+                .map(|(_, first)| *first);
             newer
                 .into_iter()
                 .find(|newer| late.sent > newer.acked)

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::net::TcpStream;
-use trust::{Credentials, Trust, Principal};
+use trust::{Credentials, Principal, Trust};
 
 /// The methods that each role may call. A role also has the rights of the roles before it. All other methods are
 /// reserved for agents.

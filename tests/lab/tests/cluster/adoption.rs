@@ -103,7 +103,11 @@ fn patroni_yml(
 ) -> Result<String> {
     let node = cluster.node(name);
     let config = node.config.postgres.as_ref().context("a data node")?;
-    let self_address = raft.iter().find(|(node_name, _)| *node_name == name).context("each has one")?.1;
+    let self_address = raft
+        .iter()
+        .find(|(node_name, _)| *node_name == name)
+        .context("each has one")?
+        .1;
     let partners = raft.iter().filter(|(node_name, _)| *node_name != name);
     let partners: Vec<String> = partners.map(|(_, address)| format!("'{address}'")).collect();
     let (dir, listen) = (node.host().dir().display(), config.listen);
@@ -157,7 +161,9 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
         logs.map(|log| std::fs::read_to_string(log).unwrap_or_default())
             .join("\n---\n")
     };
-    let first = wait_for_patroni_primary(&cluster).await.with_context(patroni_logs)?;
+    let first = wait_for_patroni_primary(&cluster)
+        .await
+        .with_context(patroni_logs)?;
     let before = Baseline::capture(&cluster, first).await?;
 
     // Pause Patroni first, as its documentation recommends before leaving servers unmanaged.
@@ -200,7 +206,9 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
     })
     .await
     .with_context(patroni_logs)?;
-    let again = wait_for_patroni_primary(&cluster).await.with_context(patroni_logs)?;
+    let again = wait_for_patroni_primary(&cluster)
+        .await
+        .with_context(patroni_logs)?;
     let address = cluster.node(again).pg_address()?;
     ensure!(
         sql::value(
@@ -216,18 +224,22 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
 async fn wait_for_patroni_primary(cluster: &Cluster) -> Result<&'static str> {
     let standbys =
         "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND NOT pg_is_in_recovery()";
-    wait_until("Patroni has a primary and a standby", RECOVERY_TIMEOUT, || async {
-        for name in ["n1", "n2"] {
-            let address = cluster.node(name).pg_address()?;
-            if sql::value(address, standbys)
-                .await
-                .is_ok_and(|count| count == "1")
-            {
-                return Ok(name);
+    wait_until(
+        "Patroni has a primary and a standby",
+        RECOVERY_TIMEOUT,
+        || async {
+            for name in ["n1", "n2"] {
+                let address = cluster.node(name).pg_address()?;
+                if sql::value(address, standbys)
+                    .await
+                    .is_ok_and(|count| count == "1")
+                {
+                    return Ok(name);
+                }
             }
-        }
-        bail!("none has a standby")
-    })
+            bail!("none has a standby")
+        },
+    )
     .await
 }
 
@@ -251,7 +263,10 @@ async fn stop_agents_and_servers(cluster: &mut Cluster) -> Result<()> {
         let remaining_lines = text
             .lines()
             .filter(|line| !line.starts_with("include 'pgctl.conf'"));
-        std::fs::write(&file, remaining_lines.flat_map(|line| [line, "\n"]).collect::<String>())?;
+        std::fs::write(
+            &file,
+            remaining_lines.flat_map(|line| [line, "\n"]).collect::<String>(),
+        )?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 mod workload;
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
 use nix::sys::signal::Signal;
@@ -108,7 +108,10 @@ async fn status(cluster: &Cluster, name: &str) -> Result<Value> {
 
 /// Returns the feature level that the agent of `name` reports, waiting if the agent has just started.
 async fn feature_level(cluster: &Cluster, name: &str) -> Result<Value> {
-    let mut reply = wait_until("the agent knows its cluster", RECOVERY_TIMEOUT, || status(cluster, name)).await?;
+    let mut reply = wait_until("the agent knows its cluster", RECOVERY_TIMEOUT, || {
+        status(cluster, name)
+    })
+    .await?;
     Ok(reply["feature_level"].take())
 }
 
@@ -244,11 +247,15 @@ async fn check_old_agent_is_rejected(fixture: &mut Fixture, released_dir: &Path)
     std::fs::rename(&state_dir, state_dir.with_extension("aside"))?;
     node.pgctl_bin_dir = Some(released_dir.to_owned());
     node.start().await?;
-    wait_until("the old agent logs why it is rejected", RECOVERY_TIMEOUT, || async {
-        let log = node.log_tail(20);
-        ensure!(log.contains("is too old for"), "{log}");
-        Ok(())
-    })
+    wait_until(
+        "the old agent logs why it is rejected",
+        RECOVERY_TIMEOUT,
+        || async {
+            let log = node.log_tail(20);
+            ensure!(log.contains("is too old for"), "{log}");
+            Ok(())
+        },
+    )
     .await?;
     let at: Mono = node.power_off()?;
     let node = fixture.cluster.node_mut(name);
@@ -336,7 +343,8 @@ async fn generate_released_fixtures() -> Result<()> {
             break;
         }
         let setting = format!("max_lag_bytes={bytes}");
-        let change = || async { released_pgctl(&released_dir, &fixture.cluster, &["config", "set", &setting]) };
+        let change =
+            || async { released_pgctl(&released_dir, &fixture.cluster, &["config", "set", &setting]) };
         wait_until("the rate limit allows another change", RECOVERY_TIMEOUT, change).await?;
     }
     std::fs::copy(&snapshot, into.join("raft.snapshot"))?;

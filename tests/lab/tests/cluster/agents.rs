@@ -1,6 +1,6 @@
 //! Tests in which an agent dies or freezes while its server keeps running.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, wait_until};
 use nix::sys::signal::Signal;
@@ -17,7 +17,10 @@ async fn a_restarted_agent_adopts_the_running_primary() -> Result<()> {
         .context("a running server")?;
     fixture.cluster.node(&first).signal_agent(Signal::SIGKILL)?;
     wait_until("the agent is gone", RECOVERY_TIMEOUT, || async {
-        ensure!(fixture.cluster.node(&first).agent_pid().is_none(), "it still runs");
+        ensure!(
+            fixture.cluster.node(&first).agent_pid().is_none(),
+            "it still runs"
+        );
         Ok(())
     })
     .await?;
@@ -50,7 +53,10 @@ async fn orphaned_server_acknowledges_nothing_after_failover() -> Result<()> {
     // servers can write.
     let address = fixture.cluster.node(&first).pg_address()?;
     let new = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
-    fixture.writer.wait_for_ack_after(killed, RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(killed, RECOVERY_TIMEOUT)
+        .await?;
     fixture.cluster.node_mut(&first).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let new = fixture.cluster.node(&new).pg_address()?;
@@ -116,7 +122,11 @@ async fn killing_all_agents_loses_no_decision() -> Result<()> {
 }
 
 async fn epoch(fixture: &Fixture) -> Result<u64> {
-    let status = fixture.cluster.node(&fixture.first_primary).http("/cluster").await?;
+    let status = fixture
+        .cluster
+        .node(&fixture.first_primary)
+        .http("/cluster")
+        .await?;
     let body: serde_json::Value = status.json()?;
     body["epoch"]
         .as_u64()

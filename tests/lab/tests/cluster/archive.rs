@@ -1,6 +1,6 @@
 //! Tests WAL archiving, backups and restores, including that a failover leaves no gap in the archive.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, start_with_goods, stop_writer};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, start_with_goods, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Host, Lab, Mono, OsUser, binaries, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -262,7 +262,9 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         &["--to-xid", &xid],
     ];
     for target in targets {
-        restore_host.restore(target).with_context(|| format!("{target:?}"))?;
+        restore_host
+            .restore(target)
+            .with_context(|| format!("{target:?}"))?;
         restore_host.start().await?;
         let promotes = !target.contains(&"pause");
         let reached = wait_until("recovery has reached its target", DEADLINE, || async {
@@ -271,12 +273,19 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
             } else {
                 "SELECT pg_get_wal_replay_pause_state() = 'paused'"
             };
-            ensure!(sql::value(restore_host.address, sql_text).await? == "t", "not yet");
+            ensure!(
+                sql::value(restore_host.address, sql_text).await? == "t",
+                "not yet"
+            );
             Ok(())
         })
         .await;
         reached.with_context(|| restore_host.log_tail())?;
-        let found = sql::value(restore_host.address, "SELECT count(*) || ' ' || sum(id) FROM goods").await?;
+        let found = sql::value(
+            restore_host.address,
+            "SELECT count(*) || ' ' || sum(id) FROM goods",
+        )
+        .await?;
         ensure!(found == "2000 2001000", "{target:?}: {found}");
         let mode = sql::value(restore_host.address, "SHOW archive_mode").await?;
         ensure!(mode == "off", "a restored server archives: {mode}");
@@ -295,7 +304,10 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
     wait_until("the server has stopped", DEADLINE, || async {
         let log = restore_host.log_tail();
         ensure!(log.contains("Recovery cannot continue"), "{log}");
-        ensure!(restore_host.host.postmaster_pid(&restore_host.into).is_none(), "it runs");
+        ensure!(
+            restore_host.host.postmaster_pid(&restore_host.into).is_none(),
+            "it runs"
+        );
         Ok(())
     })
     .await?;

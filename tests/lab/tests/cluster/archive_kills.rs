@@ -5,7 +5,7 @@
 //! changes the seed.
 
 use crate::archive::{RestoreHost, create_repository_dir};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Cluster, Lab, Mono, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -98,15 +98,19 @@ async fn snapshot_and_archive(cluster: &Cluster, repositories: &[&str]) -> Resul
             "--config",
             &config,
         ];
-        wait_until(&format!("{segment} is in {repository}"), RECOVERY_TIMEOUT, || async {
-            // The command fails if there is a gap.
-            let found: Value = serde_json::from_str(&cluster.pgctl_ok(&args).await?)?;
-            let last = found["timelines"]
-                .as_array()
-                .and_then(|all| all.last()?["last"].as_str());
-            ensure!(last.is_some_and(|last| last >= segment.as_str()), "{found}");
-            Ok(())
-        })
+        wait_until(
+            &format!("{segment} is in {repository}"),
+            RECOVERY_TIMEOUT,
+            || async {
+                // The command fails if there is a gap.
+                let found: Value = serde_json::from_str(&cluster.pgctl_ok(&args).await?)?;
+                let last = found["timelines"]
+                    .as_array()
+                    .and_then(|all| all.last()?["last"].as_str());
+                ensure!(last.is_some_and(|last| last >= segment.as_str()), "{found}");
+                Ok(())
+            },
+        )
         .await?;
     }
     Ok(digest)
@@ -177,8 +181,13 @@ impl Round<'_> {
             let early = tokio::time::timeout(pause, &mut command_future).await;
             if let Victim::Store = victim {
                 let hangs = self.rng.below(2) == 0;
-                self.remote_store
-                    .script(move |_| if hangs { Behavior::Hang } else { Behavior::Refuse(503) });
+                self.remote_store.script(move |_| {
+                    if hangs {
+                        Behavior::Hang
+                    } else {
+                        Behavior::Refuse(503)
+                    }
+                });
             }
             if !matches!(victim, Victim::Machine | Victim::Store | Victim::Command) {
                 kill_in(cluster, &node_name, victim).await?;

@@ -1,9 +1,9 @@
 //! Tests that backups and restores transfer only the blocks that the destination lacks, even on the oldest installed
 //! PostgreSQL.
 
-use crate::archive::{RestoreHost, wait_until_archived, incarnations, create_repository_dir};
-use crate::incremental::unexpected_verify_errors;
+use crate::archive::{RestoreHost, create_repository_dir, incarnations, wait_until_archived};
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
+use crate::incremental::unexpected_verify_errors;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, sql, wait_until};
 use serde_json::Value;
@@ -139,7 +139,8 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let log = fs::read_to_string(cluster.node(&first).host().dir().join("agent.log"))?;
     let reused = log.lines().rev().find_map(|incarnation| {
-        incarnation.split_once("reused=")?
+        incarnation
+            .split_once("reused=")?
             .1
             .split(' ')
             .next()?

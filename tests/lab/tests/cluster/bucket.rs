@@ -1,7 +1,7 @@
 //! Tests a cluster whose only repository is a bucket on a third-party S3 server (moto).
 
 use crate::archive::{RestoreHost, wait_until_archived};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
 use anyhow::{Result, ensure};
 use lab::children::{self, Lifetime};
 use lab::{Cluster, DEADLINE, Lab, wait_until};

@@ -31,9 +31,15 @@ pub async fn expect_failure(cluster: &Cluster, args: &[&str], code: i32, expecte
     let output = run_pgctl(cluster, args).await?;
     let context = format!("pgctl {}: {output:?}", args.join(" "));
     ensure!(output.code == code, "expected exit code {code}; {context}");
-    ensure!(output.stdout.is_empty(), "a failed command wrote to standard output; {context}");
+    ensure!(
+        output.stdout.is_empty(),
+        "a failed command wrote to standard output; {context}"
+    );
     for text in expected {
-        ensure!(output.stderr.contains(text), "it does not say {text:?}; {context}");
+        ensure!(
+            output.stderr.contains(text),
+            "it does not say {text:?}; {context}"
+        );
     }
     Ok(())
 }
@@ -41,7 +47,8 @@ pub async fn expect_failure(cluster: &Cluster, args: &[&str], code: i32, expecte
 /// Runs a command with `-o json` and parses its output.
 pub async fn json(cluster: &Cluster, args: &[&str]) -> Result<Value> {
     let stdout = cluster.pgctl_ok(&[args, &["-o", "json"]].concat()).await?;
-    serde_json::from_str(&stdout).with_context(|| format!("pgctl {} printed no JSON: {stdout}", args.join(" ")))
+    serde_json::from_str(&stdout)
+        .with_context(|| format!("pgctl {} printed no JSON: {stdout}", args.join(" ")))
 }
 
 /// Returns the texts of the events of one kind, oldest first.
@@ -73,11 +80,23 @@ pub async fn member(cluster: &Cluster, name: &str) -> Result<Option<Value>> {
 }
 
 /// Waits until the output of `pgctl explain --node` contains each of `expected`.
-pub async fn wait_for_explanation(cluster: &Cluster, node: &str, expected: &[&str], deadline: Duration) -> Result<()> {
-    wait_until(&format!("explain says {expected:?} of {node}"), deadline, || async {
-        let explanation = cluster.pgctl_ok(&["explain", "--node", node]).await?;
-        ensure!(expected.iter().all(|text| explanation.contains(text)), "{explanation}");
-        Ok(())
-    })
+pub async fn wait_for_explanation(
+    cluster: &Cluster,
+    node: &str,
+    expected: &[&str],
+    deadline: Duration,
+) -> Result<()> {
+    wait_until(
+        &format!("explain says {expected:?} of {node}"),
+        deadline,
+        || async {
+            let explanation = cluster.pgctl_ok(&["explain", "--node", node]).await?;
+            ensure!(
+                expected.iter().all(|text| explanation.contains(text)),
+                "{explanation}"
+            );
+            Ok(())
+        },
+    )
     .await
 }

@@ -1,6 +1,6 @@
 //! A node's disks are copied to another machine: by mistake while the node runs, or to move the node.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, Mono, Node, wait_until};
 use std::path::Path;
@@ -10,36 +10,36 @@ const REFUSED: i32 = 77;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clone_of_the_primary_is_refused_and_reported() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Fixture::start(&lab, "clone", |cluster| cluster.sync_mode("quorum")).await?;
-    let mut clone = clone_of(&scene.cluster, &scene.first_primary).await?;
+    let mut fixture = Fixture::start(&lab, "clone", |cluster| cluster.sync_mode("quorum")).await?;
+    let mut clone = clone_of(&fixture.cluster, &fixture.first_primary).await?;
     expect_refusal(&mut clone).await?;
-    let events = scene.cluster.pgctl_ok(&["events"]).await?;
+    let events = fixture.cluster.pgctl_ok(&["events"]).await?;
     ensure!(events.contains("clone-refused"), "{events}");
-    ensure!(scene.cluster.primary().await? == scene.first_primary);
+    ensure!(fixture.cluster.primary().await? == fixture.first_primary);
 
     // The clone must not take over while its original is down.
-    scene.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
-    scene.cluster.node_mut(&scene.first_primary).power_off()?;
+    fixture.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+    fixture.cluster.node_mut(&fixture.first_primary).power_off()?;
     expect_refusal(&mut clone).await?;
-    scene.cluster.node_mut(&scene.first_primary).start().await?;
-    scene.finish().await.map(drop)
+    fixture.cluster.node_mut(&fixture.first_primary).start().await?;
+    fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moved_node_rejoins_and_its_old_machine_is_refused() -> Result<()> {
     let lab = Lab::new()?;
-    let mut scene = Fixture::start(&lab, "moved", |cluster| cluster.sync_mode("quorum")).await?;
-    let name = scene.standbys[0].clone();
-    scene.cluster.node_mut(&name).power_off()?;
-    let mut moved = clone_of(&scene.cluster, &name).await?;
-    let mut old = scene.cluster.remove_node(&name);
+    let mut fixture = Fixture::start(&lab, "moved", |cluster| cluster.sync_mode("quorum")).await?;
+    let name = fixture.standbys[0].clone();
+    fixture.cluster.node_mut(&name).power_off()?;
+    let mut moved = clone_of(&fixture.cluster, &name).await?;
+    let mut old = fixture.cluster.remove_node(&name);
     moved.start().await?;
-    scene.cluster.add_node(moved);
-    scene.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    fixture.cluster.add_node(moved);
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
     expect_refusal(&mut old).await?;
-    scene.writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
-    scene.finish().await.map(drop)
+    fixture.writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
+    fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,7 +48,7 @@ async fn a_single_node_serves_its_copied_data_after_confirmation() -> Result<()>
     let builder = Cluster::builder(&lab, "copied").data_nodes(1);
     let mut cluster = builder.timing("default").build()?;
     cluster.start().await?;
-    let name = cluster.wait_for_primary(RECOVERY).await?;
+    let name = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let create = "CREATE TABLE t AS SELECT generate_series(1, 1000) AS id";
     cluster.node(&name).sql(create).await?;
     let confirm = ["failover", "--to", &name, "--accept-data-loss", "--yes"];
@@ -63,7 +63,7 @@ async fn a_single_node_serves_its_copied_data_after_confirmation() -> Result<()>
     std::fs::rename(&data, &original)?;
     copy(&original, &data).await?;
     cluster.node_mut(&name).start().await?;
-    wait_until("explain suggests the confirmation", RECOVERY, || async {
+    wait_until("explain suggests the confirmation", RECOVERY_TIMEOUT, || async {
         let output = cluster.pgctl_ok(&["explain", "--shut"]).await?;
         ensure!(output.contains(&format!("failover --to {name}")), "{output}");
         Ok(())
@@ -72,7 +72,7 @@ async fn a_single_node_serves_its_copied_data_after_confirmation() -> Result<()>
     cluster.pgctl_ok(&confirm).await?;
     let rows = cluster.node(&name).sql("SELECT count(*) FROM t").await?;
     ensure!(rows == [[Some("1000".to_owned())]], "{rows:?}");
-    ensure!(cluster.node(&name).says("/primary").await);
+    ensure!(cluster.node(&name).endpoint_is_ok("/primary").await);
     Ok(())
 }
 

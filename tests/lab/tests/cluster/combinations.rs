@@ -1,8 +1,8 @@
 //! Tests poolers, password rotation, pauses and standby clusters in combination with a change of primary.
 
 use crate::cli_helpers::{member, wait_for_explanation};
+use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::plain::PlainServer;
-use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Backend, Cluster, Haproxy, Lab, Node, Pgbouncer, sql, wait_until};
 use nix::sys::signal::Signal;

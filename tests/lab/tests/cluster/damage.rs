@@ -1,7 +1,7 @@
 //! Tests that damaged WAL and pages are reported, repaired from another node if possible, and never restored silently.
 
-use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
-use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value, start_with_goods};
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
+use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::net::SocketAddr;
@@ -57,7 +57,10 @@ async fn prefers_intact_segment_and_stops_restore_at_damage() -> Result<()> {
     insert_and_damage(&cluster, address, std::slice::from_ref(&primary)).await?;
     wait_until_archived(&cluster, &primary).await?;
     until_event(&cluster, "wal-damaged").await?;
-    wait_until("the archive is intact", RECOVERY_TIMEOUT, || cluster.pgctl_ok(&verify)).await?;
+    wait_until("the archive is intact", RECOVERY_TIMEOUT, || {
+        cluster.pgctl_ok(&verify)
+    })
+    .await?;
     let restore_host = RestoreHost::new(&lab, &cluster, "whole").await?;
     restore_host.restore(&[])?;
     restore_host.start().await?;

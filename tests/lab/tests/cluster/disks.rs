@@ -1,7 +1,7 @@
 //! Tests full and frozen disks, and the limit on retained WAL.
 
 use crate::cli_helpers::{events, member, wait_for_explanation};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, Node, OsUser, wait_until};
 use std::path::Path;
@@ -49,7 +49,10 @@ async fn copy_reports_full_disk_and_succeeds_after_resize() -> Result<()> {
     run_on_host(cluster.node("n3"), "mount", &["-o", "remount,size=1g", dir])?;
     cluster.wait_in_sync(2, RECOVERY_TIMEOUT).await?;
     let member_status = member(&cluster, "n3").await?.context("n3 is a member")?;
-    ensure!(member_status["trouble"] == "", "the error was not cleared: {member_status}");
+    ensure!(
+        member_status["trouble"] == "",
+        "the error was not cleared: {member_status}"
+    );
     Ok(())
 }
 
@@ -62,7 +65,10 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
         return Ok(());
     }
     let mut fixture = Fixture::from_cluster(cluster).await?;
-    ensure!(fixture.first_primary == "n1", "the first node creates the database");
+    ensure!(
+        fixture.first_primary == "n1",
+        "the first node creates the database"
+    );
     let filler = state.join("filler");
     let filler = filler.to_str().context("a path of ours")?;
     let full = Mono::now();
@@ -76,7 +82,10 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
     wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
         // Each command appends an entry to the Raft log.
         for command in ["pause", "resume"] {
-            fixture.cluster.pgctl(&["--endpoint", &other_endpoint, command]).await?;
+            fixture
+                .cluster
+                .pgctl(&["--endpoint", &other_endpoint, command])
+                .await?;
         }
         ensure!(fixture.cluster.node("n1").agent_pid().is_none(), "it still runs");
         Ok(())
@@ -137,7 +146,8 @@ async fn lost_standbys_slot_stays_within_budget() -> Result<()> {
             slot_bytes.parse::<u64>()? <= MIN_RETAINED_WAL + SEGMENT,
             "a slot keeps {slot_bytes} bytes"
         );
-        let wal_bytes = lab::sql::value(primary.pg_address()?, "SELECT sum(size) FROM pg_ls_waldir()").await?;
+        let wal_bytes =
+            lab::sql::value(primary.pg_address()?, "SELECT sum(size) FROM pg_ls_waldir()").await?;
         // Allow for recycled segments, up to `max_wal_size`.
         ensure!(
             wal_bytes.parse::<u64>()? <= MIN_RETAINED_WAL + 4 * SEGMENT + SEGMENT,
@@ -150,7 +160,10 @@ async fn lost_standbys_slot_stays_within_budget() -> Result<()> {
     fixture.cluster.node_mut(&lost_standby).start().await?;
     fixture.cluster.wait_all_in_sync(2 * RECOVERY_TIMEOUT).await?;
     let set_aside_events = events(&fixture.cluster, "data-set-aside").await?;
-    ensure!(set_aside_events.len() == 1 && set_aside_events[0].starts_with(&lost_standby), "{set_aside_events:?}");
+    ensure!(
+        set_aside_events.len() == 1 && set_aside_events[0].starts_with(&lost_standby),
+        "{set_aside_events:?}"
+    );
     fixture.finish().await?;
     Ok(())
 }
@@ -176,8 +189,7 @@ pub async fn wait_for_new_primary(cluster: &Cluster, first: &str) -> Result<Stri
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()>
-{
+async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()> {
     const FREE_BYTES_LEFT: u64 = 30 << 20;
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "walfull").timing("lan-fast").build()?;
@@ -189,7 +201,10 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()>
         return Ok(());
     }
     let fixture = Fixture::from_cluster(cluster).await?;
-    ensure!(fixture.first_primary == "n1", "the first node creates the database");
+    ensure!(
+        fixture.first_primary == "n1",
+        "the first node creates the database"
+    );
     let dir = disk.to_str().context("a path of ours")?;
     let ballast = disk.join("data.pgctl-ballast");
     let ballast = ballast.to_str().context("a path of ours")?;
@@ -211,10 +226,7 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()>
     )
     .await?;
     let history = fixture.cluster.pgctl_ok(&["history"]).await?;
-    ensure!(
-        history.contains("switchover"),
-        "expected a switchover: {history}"
-    );
+    ensure!(history.contains("switchover"), "expected a switchover: {history}");
     // Fill the disk completely, so that the agent deletes the ballast file.
     let rest = format!("{dir}/rest");
     let _ = run_on_host(
@@ -237,7 +249,10 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()>
     .await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let member_status = member(&fixture.cluster, "n1").await?.context("n1 is a member")?;
-    ensure!(member_status["disks"][0]["ballast_bytes"] != "0", "{member_status}");
+    ensure!(
+        member_status["disks"][0]["ballast_bytes"] != "0",
+        "{member_status}"
+    );
     fixture.finish().await?;
     Ok(())
 }
@@ -254,13 +269,19 @@ async fn primary_with_frozen_disk_loses_lease_and_rejoins() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::from_cluster(cluster).await?;
-    ensure!(fixture.first_primary == "n1", "the first node creates the database");
+    ensure!(
+        fixture.first_primary == "n1",
+        "the first node creates the database"
+    );
     let dir = disk.to_str().context("a path of ours")?;
     run_on_host(fixture.cluster.node("n1"), "fsfreeze", &["-f", dir])?;
     let frozen = Mono::now();
     let outcome = async {
         let second = wait_for_new_primary(&fixture.cluster, "n1").await?;
-        fixture.writer.wait_for_ack_after(frozen, RECOVERY_TIMEOUT).await?;
+        fixture
+            .writer
+            .wait_for_ack_after(frozen, RECOVERY_TIMEOUT)
+            .await?;
         wait_for_explanation(&fixture.cluster, "n1", &["disk-takes-writes"], RECOVERY_TIMEOUT).await?;
         anyhow::Ok(second)
     }

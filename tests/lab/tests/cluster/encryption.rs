@@ -1,6 +1,6 @@
 //! A node without the current key of an encrypted repository.
 
-use crate::archive::{wait_until_archived, create_repository_dir};
+use crate::archive::{create_repository_dir, wait_until_archived};
 use crate::fixture::start_with_goods;
 use anyhow::{Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, sql, wait_until};

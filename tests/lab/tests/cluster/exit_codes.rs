@@ -114,7 +114,9 @@ impl UnmanagedServer {
         loop {
             match fs::remove_dir_all(&self.data) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-                Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty && started.elapsed() < DEADLINE => {
+                Err(error)
+                    if error.kind() == ErrorKind::DirectoryNotEmpty && started.elapsed() < DEADLINE =>
+                {
                     std::thread::sleep(Duration::from_millis(20));
                 }
                 removed => return Ok(removed?),
@@ -414,7 +416,11 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
         script.failing.clear();
         script.accepts_pushes = false;
     });
-    let push = format!("{} {} push %p", fixture.helper.display(), fixture.socket.display());
+    let push = format!(
+        "{} {} push %p",
+        fixture.helper.display(),
+        fixture.socket.display()
+    );
     fixture.recover(
         "recovery.signal",
         "get",

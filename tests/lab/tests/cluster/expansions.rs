@@ -1,7 +1,7 @@
 //! Tests an expand and contract migration during a failover, while the old application keeps writing.
 
-use crate::rollouts::{OWNER, RolloutFixture, connect, value};
 use crate::fixture::RECOVERY_TIMEOUT;
+use crate::rollouts::{OWNER, RolloutFixture, connect, value};
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, wait_until};
 use serde_json::Value;
@@ -64,10 +64,10 @@ async fn versions(rollout_fixture: &RolloutFixture, database: &str) -> Result<Va
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn expand_and_contract_survive_failover_during_backfill()
--> Result<()> {
+async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
     let lab = Lab::new()?;
-    let mut rollout_fixture = RolloutFixture::start_for_failovers(&lab, "versions", &["straight", "broken"], CHANGE).await?;
+    let mut rollout_fixture =
+        RolloutFixture::start_for_failovers(&lab, "versions", &["straight", "broken"], CHANGE).await?;
     let script = rollout_fixture.script.display().to_string();
     let expand = |database: &'static str| {
         let args = [
@@ -102,7 +102,12 @@ async fn expand_and_contract_survive_failover_during_backfill()
     detached.push("--detach".to_owned());
     run(&rollout_fixture, detached).await?;
     let first = rollout_fixture.fixture.first_primary.clone();
-    let watcher = connect(rollout_fixture.fixture.cluster.node(&first).pg_address()?, OWNER, "broken").await?;
+    let watcher = connect(
+        rollout_fixture.fixture.cluster.node(&first).pg_address()?,
+        OWNER,
+        "broken",
+    )
+    .await?;
     wait_until("rows are being filled", RECOVERY_TIMEOUT, || async {
         let filled = "SELECT count(*) FROM orders WHERE id < 10000 AND pgctl_new_amount IS NOT NULL";
         let filled: u64 = value(&watcher, filled).await?.parse()?;
@@ -151,7 +156,11 @@ async fn expand_and_contract_survive_failover_during_backfill()
         .context("a message")?
         .to_owned();
     ensure!(message.contains("old version"), "{message}");
-    rollout_fixture.fixture.cluster.pgctl_ok(&["ddl", "abort", "--yes"]).await?;
+    rollout_fixture
+        .fixture
+        .cluster
+        .pgctl_ok(&["ddl", "abort", "--yes"])
+        .await?;
     rollout_fixture.wait_for_phase("aborted").await?;
 
     let client = rollout_fixture.primary("broken").await?;

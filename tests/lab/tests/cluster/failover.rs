@@ -1,7 +1,7 @@
 //! Tests failover after the loss of a node or a server.
 
 use crate::disks::wait_for_new_primary;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Result, ensure};
 use lab::{DEADLINE, Lab, Mono, binaries, wait_until};
 use nix::sys::signal::Signal;
@@ -35,7 +35,10 @@ async fn killed_postmaster_triggers_failover() -> Result<()> {
         .signal_postmaster(Signal::SIGKILL)?;
     // The backends outlive the postmaster briefly and may still acknowledge writes, so wait for the new primary first.
     wait_for_new_primary(&fixture.cluster, &fixture.first_primary).await?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     fixture.finish().await?;
     Ok(())
 }
@@ -100,13 +103,17 @@ async fn no_automatic_failover_without_synchronous_standby() -> Result<()> {
     }
     // A majority of the agents is down, so the primary must stop accepting writes.
     let first = fixture.first_primary.clone();
-    wait_until("the primary has stopped acknowledging", RECOVERY_TIMEOUT, || async {
-        ensure!(
-            !fixture.cluster.node(&first).endpoint_is_ok("/primary").await,
-            "/primary still answers 200"
-        );
-        Ok(())
-    })
+    wait_until(
+        "the primary has stopped acknowledging",
+        RECOVERY_TIMEOUT,
+        || async {
+            ensure!(
+                !fixture.cluster.node(&first).endpoint_is_ok("/primary").await,
+                "/primary still answers 200"
+            );
+            Ok(())
+        },
+    )
     .await?;
     // With the primary down too, a single standby must not be promoted, because it may lack rows.
     fixture.cluster.node_mut(&first).power_off()?;

@@ -1,8 +1,8 @@
 //! Tests STONITH: if it is required, a lost primary's machine must be off before another node is promoted. The fence
 //! device is a script that implements the ClusterLabs fence agent protocol, and the test controls its power state.
 
-use crate::cli_helpers::{epoch, json, member, expect_failure, wait_for_explanation};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::cli_helpers::{epoch, expect_failure, json, member, wait_for_explanation};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
 use std::fs;
@@ -78,7 +78,11 @@ impl Pdu {
 /// Fails if any node reports itself as primary.
 async fn ensure_no_primary(cluster: &Cluster) -> Result<()> {
     for node in cluster.data_nodes() {
-        ensure!(!node.endpoint_is_ok("/primary").await, "{} is primary", node.name());
+        ensure!(
+            !node.endpoint_is_ok("/primary").await,
+            "{} is primary",
+            node.name()
+        );
     }
     Ok(())
 }
@@ -111,7 +115,8 @@ async fn promotion_waits_for_confirmed_power_off() -> Result<()> {
         let checks = checks["cluster"].as_array().cloned().unwrap_or_default();
         let found = |id: &str| {
             let check = checks.iter().find(|check| check["id"] == id);
-            check.and_then(|check| check["found"].as_str())
+            check
+                .and_then(|check| check["found"].as_str())
                 .unwrap_or_default()
                 .to_owned()
         };
@@ -160,7 +165,10 @@ async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
     let results = test["results"].as_array().context("results")?;
     ensure!(results.len() == 2, "every other agent is asked: {test}");
     ensure!(results.iter().all(|result| result["power"] == "on"), "{test}");
-    ensure!(!test.to_string().contains("hunter2"), "the output contains a secret: {test}");
+    ensure!(
+        !test.to_string().contains("hunter2"),
+        "the output contains a secret: {test}"
+    );
     ensure!(
         !pdu.file(&format!("pressed-{target}")).exists(),
         "a status query requested a power-off"
@@ -169,7 +177,10 @@ async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
     expect_failure(&fixture.cluster, &first, 1, &["is the primary"]).await?;
     fs::write(pdu.file("broken"), "")?;
     let output = crate::cli_helpers::run_pgctl(&fixture.cluster, &["fence", "test", target]).await?;
-    ensure!(output.code == 1 && output.stdout.contains("does not answer"), "{output:?}");
+    ensure!(
+        output.code == 1 && output.stdout.contains("does not answer"),
+        "{output:?}"
+    );
     fs::remove_file(pdu.file("broken"))?;
     Ok(())
 }
@@ -206,7 +217,10 @@ async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
     wait_until("the fenced server is stopped", RECOVERY_TIMEOUT, || async {
         ensure!(cluster.node(standby).postmaster_pid().is_none(), "it runs");
         let member_status = member(cluster, standby).await?.context("a member")?;
-        ensure!(member_status["fenced"]["reason"] == "memory errors", "{member_status}");
+        ensure!(
+            member_status["fenced"]["reason"] == "memory errors",
+            "{member_status}"
+        );
         Ok(())
     })
     .await?;
@@ -248,8 +262,7 @@ async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_watchdog_blocks_startup_only_if_required()
--> Result<()> {
+async fn missing_watchdog_blocks_startup_only_if_required() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "dog").timing("lan-fast").build()?;
     let set_watchdog = |cluster: &mut Cluster, node: &str, mode: &str| {

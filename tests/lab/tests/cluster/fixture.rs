@@ -118,7 +118,10 @@ pub async fn check_history(cluster: &Cluster, primary: &str, history: &History) 
         history.acked()
     );
     let verdict = verify(cluster.node(primary).pg_address()?, history).await?;
-    ensure!(verdict.is_clean(), "rows were lost, duplicated or fabricated: {verdict:?}");
+    ensure!(
+        verdict.is_clean(),
+        "rows were lost, duplicated or fabricated: {verdict:?}"
+    );
     if let Some((earlier, later)) = history.two_writers() {
         bail!("two servers acknowledged at once: {earlier:?} and {later:?}");
     }

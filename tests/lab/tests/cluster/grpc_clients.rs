@@ -79,7 +79,10 @@ async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
         let role = member["role"].as_str().context("a role")?.to_uppercase();
         ensure!(member["roleEnum"] == format!("MEMBER_ROLE_{role}"), "{member}");
     }
-    ensure!(cluster_status["sync"]["modeEnum"] == "SYNC_MODE_QUORUM", "{cluster_status}");
+    ensure!(
+        cluster_status["sync"]["modeEnum"] == "SYNC_MODE_QUORUM",
+        "{cluster_status}"
+    );
     ensure!(
         !cluster
             .pgctl_ok(&["status", "-o", "json"])

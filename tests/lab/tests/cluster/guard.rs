@@ -1,7 +1,7 @@
 //! Tests the guard: it must kill the server if the agent cannot, and must be replaced if it dies.
 
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::partition::lab_with_network;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, Node, wait_until};
 use nix::sys::signal::Signal;
@@ -28,7 +28,10 @@ async fn guard_kills_server_of_frozen_agent() -> Result<()> {
     let first = fixture.first_primary.clone();
     let frozen = fixture.cluster.node(&first).signal_agent(Signal::SIGSTOP)?;
     wait_for_server_exit(fixture.cluster.node(&first)).await?;
-    fixture.writer.wait_for_ack_after(frozen, RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(frozen, RECOVERY_TIMEOUT)
+        .await?;
     fixture.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
     fixture.finish().await?;
     Ok(())
@@ -41,7 +44,10 @@ async fn guard_kills_server_of_dead_agent() -> Result<()> {
     let first = fixture.first_primary.clone();
     let killed = fixture.cluster.node(&first).signal_agent(Signal::SIGKILL)?;
     wait_for_server_exit(fixture.cluster.node(&first)).await?;
-    fixture.writer.wait_for_ack_after(killed, RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(killed, RECOVERY_TIMEOUT)
+        .await?;
     fixture.cluster.node_mut(&first).start().await?;
     fixture.finish().await?;
     Ok(())
@@ -108,7 +114,10 @@ async fn kernel_lease_blocks_clients_if_agent_and_guard_freeze() -> Result<()> {
         node.postmaster_pid() == Some(server),
         "the server exited, so the kernel lease was not tested"
     );
-    fixture.writer.wait_for_ack_after(frozen, RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(frozen, RECOVERY_TIMEOUT)
+        .await?;
     lab::processes::signal(guard, Signal::SIGCONT)?;
     fixture.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
     fixture.finish().await?;

@@ -1,8 +1,8 @@
 //! Tests servers that are running but hung, out of connections, or crashing repeatedly.
 
-use crate::disks::wait_for_new_primary;
 use crate::cli_helpers::{epoch, wait_for_explanation};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
+use crate::disks::wait_for_new_primary;
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, Mono, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -56,14 +56,23 @@ async fn connection_exhaustion_causes_no_failover() -> Result<()> {
         connections.push((client, tokio::spawn(connection)));
         ensure!(connections.len() < 200, "the server never rejects a connection");
     }
-    wait_for_explanation(&fixture.cluster, &fixture.first_primary, &["connections-are-free"], RECOVERY_TIMEOUT).await?;
+    wait_for_explanation(
+        &fixture.cluster,
+        &fixture.first_primary,
+        &["connections-are-free"],
+        RECOVERY_TIMEOUT,
+    )
+    .await?;
     tokio::time::sleep(OBSERVATION_TIME).await;
     ensure!(
         sql::config(address).connect(NoTls).await.is_err(),
         "a connection slot was still free, so the test is inconclusive"
     );
     fixture.writer.wait_for_acks(20, DEADLINE).await?;
-    ensure!(fixture.cluster.primary().await? == fixture.first_primary, "the primary moved");
+    ensure!(
+        fixture.cluster.primary().await? == fixture.first_primary,
+        "the primary moved"
+    );
     ensure!(
         epoch(&fixture.cluster).await? == before,
         "connection exhaustion caused a new epoch"
@@ -129,7 +138,10 @@ async fn crashing_primary_is_replaced_and_restarted_with_backoff() -> Result<()>
     fixture.cluster.node(&victim).signal_postmaster(Signal::SIGKILL)?;
     // The backends outlive the postmaster briefly and may still acknowledge writes, so wait for the new primary first.
     wait_for_new_primary(&fixture.cluster, &victim).await?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     wait_for_explanation(&fixture.cluster, &victim, &["server-stays-up"], RECOVERY_TIMEOUT).await?;
     let starts = |fixture: &Fixture| {
         let log = fixture.cluster.node(&victim).log_tail(100_000);

@@ -1,7 +1,7 @@
 //! Tests in-place point-in-time recovery of a whole cluster: inspecting, stepping, aborting and committing, including
 //! agent crashes.
 
-use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::cli_helpers::events;
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods};
 use anyhow::{Context, Result, ensure};
@@ -49,7 +49,11 @@ impl RestoreFixture {
         let insert_returning_xid = format!("WITH added AS ({}) SELECT pg_current_xact_id()", add(1001, 2000));
         let xid = sql::value(address, &insert_returning_xid).await?;
         let lsn_at_2000_rows = sql::value(address, current_lsn).await?;
-        sql::query(address, &format!("SELECT pg_create_restore_point('{RESTORE_POINT}')")).await?;
+        sql::query(
+            address,
+            &format!("SELECT pg_create_restore_point('{RESTORE_POINT}')"),
+        )
+        .await?;
         sql::query(address, &add(2001, 2500)).await?;
         let lsn_at_2500_rows = sql::value(address, current_lsn).await?;
         // Time targets have millisecond resolution, so keep commits away from this one.
@@ -156,7 +160,11 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
     let mut fixture = RestoreFixture::start_for_failovers(&lab, "back", &repository).await?;
-    let (lsn_at_2000_rows, lsn_at_2500_rows, node) = (fixture.lsn_at_2000_rows.clone(), fixture.lsn_at_2500_rows.clone(), fixture.primary.clone());
+    let (lsn_at_2000_rows, lsn_at_2500_rows, node) = (
+        fixture.lsn_at_2000_rows.clone(),
+        fixture.lsn_at_2500_rows.clone(),
+        fixture.primary.clone(),
+    );
     let preview = fixture
         .restore(&["--in-place", "--preview", "--to-lsn", &lsn_at_2000_rows])
         .await?;
@@ -177,13 +185,17 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         "nothing was stopped for it"
     );
 
-    let reached = fixture.restore(&["--in-place", "--yes", "--to-lsn", &lsn_at_2000_rows]).await?;
+    let reached = fixture
+        .restore(&["--in-place", "--yes", "--to-lsn", &lsn_at_2000_rows])
+        .await?;
     ensure!(
         reached["phase"] == "inspecting" && reached["node"] == node.as_str(),
         "{reached}"
     );
     fixture.expect_read_only_rows(&node, DIGEST_2000_ROWS).await?;
-    fixture.restore(&["--step", "--to-lsn", &lsn_at_2500_rows]).await?;
+    fixture
+        .restore(&["--step", "--to-lsn", &lsn_at_2500_rows])
+        .await?;
     fixture.expect_read_only_rows(&node, DIGEST_2500_ROWS).await?;
     // Step back again, killing the agents of the restoring node and of the Raft leader during the restore.
     let leader = fixture.raft_leader().await?;
@@ -328,11 +340,16 @@ async fn restore_to_before_failover(name: &str, segments: u32) -> Result<()> {
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     wait_until_archived(&fixture.cluster, &new_primary).await?;
 
-    let reached = fixture.restore(&["--in-place", "--yes", "--to-time", &time_at_2500_rows]).await?;
+    let reached = fixture
+        .restore(&["--in-place", "--yes", "--to-time", &time_at_2500_rows])
+        .await?;
     ensure!(reached["node"] == new_primary.as_str(), "{reached}");
-    fixture.expect_read_only_rows(&new_primary, DIGEST_2500_ROWS).await?;
+    fixture
+        .expect_read_only_rows(&new_primary, DIGEST_2500_ROWS)
+        .await?;
     fixture.commit().await?;
-    fixture.cluster
+    fixture
+        .cluster
         .wait_all_in_sync(RECOVERY_TIMEOUT)
         .await
         .with_context(|| fixture.logs())?;
@@ -369,14 +386,22 @@ async fn aborted_restore_leaves_data_unchanged() -> Result<()> {
         .find(|name| *name != before)
         .context("a standby")?;
     let reached = fixture
-        .restore(&["--in-place", "--node", &node, "--yes", "--to-lsn", &lsn_at_2000_rows])
+        .restore(&[
+            "--in-place",
+            "--node",
+            &node,
+            "--yes",
+            "--to-lsn",
+            &lsn_at_2000_rows,
+        ])
         .await?;
     ensure!(reached["node"] == node.as_str(), "{reached}");
     fixture.expect_read_only_rows(&node, DIGEST_2000_ROWS).await?;
     fixture.kill_agent(&node).await?;
     fixture.abort().await?;
     let leftovers: Vec<String> = std::fs::read_dir(
-        fixture.cluster
+        fixture
+            .cluster
             .node(&node)
             .data_dir()?
             .parent()
@@ -398,8 +423,16 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     let fixture = RestoreFixture::start(&lab, "table", &repository).await?;
     let address = fixture.cluster.node(&fixture.primary).pg_address()?;
     let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
-    let home = restore_host.into.parent().context("a folder")?.display().to_string();
-    let (config, bin_dir) = (fixture.cluster.config_path("n1"), restore_host.bin_dir.display().to_string());
+    let home = restore_host
+        .into
+        .parent()
+        .context("a folder")?
+        .display()
+        .to_string();
+    let (config, bin_dir) = (
+        fixture.cluster.config_path("n1"),
+        restore_host.bin_dir.display().to_string(),
+    );
     let target = format!(
         "host={} port={} user=postgres dbname=postgres",
         address.ip(),
@@ -468,7 +501,8 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
         .repository(&repository)
         .build()?;
     let copy_config = &mut copy.node_mut("n1").config;
-    copy_config.cluster
+    copy_config
+        .cluster
         .name
         .clone_from(&fixture.cluster.node("n1").config.cluster.name);
     "c1".clone_into(&mut copy_config.node.name);

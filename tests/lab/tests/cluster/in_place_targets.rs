@@ -1,8 +1,8 @@
 //! Tests in-place restores with each kind of recovery target.
 
 use crate::archive::create_repository_dir;
-use crate::in_place::{DIGEST_2500_ROWS, DIGEST_1000_ROWS, RESTORE_POINT, RestoreFixture, DIGEST_2000_ROWS};
 use crate::fixture::RECOVERY_TIMEOUT;
+use crate::in_place::{DIGEST_1000_ROWS, DIGEST_2000_ROWS, DIGEST_2500_ROWS, RESTORE_POINT, RestoreFixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, wait_until};
 
@@ -11,7 +11,9 @@ async fn reaches_every_target_kind_and_reports_missing_target() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
     let fixture = RestoreFixture::start(&lab, "targets", &repository).await?;
-    let started = fixture.restore(&["--in-place", "--yes", "--to-name", RESTORE_POINT]).await?;
+    let started = fixture
+        .restore(&["--in-place", "--yes", "--to-name", RESTORE_POINT])
+        .await?;
     ensure!(started["phase"] == "inspecting", "{started}");
     let node = started["node"].as_str().context("a node")?.to_owned();
     fixture.expect_read_only_rows(&node, DIGEST_2000_ROWS).await?;
@@ -27,7 +29,8 @@ async fn reaches_every_target_kind_and_reports_missing_target() -> Result<()> {
     for (target, content) in steps {
         let reached = fixture.restore(&[&["--step"], target].concat()).await?;
         ensure!(reached["phase"] == "inspecting", "{target:?}: {reached}");
-        fixture.expect_read_only_rows(&node, content)
+        fixture
+            .expect_read_only_rows(&node, content)
             .await
             .with_context(|| format!("{target:?}"))?;
     }

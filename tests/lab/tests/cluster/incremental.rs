@@ -1,6 +1,6 @@
 //! Tests chains of incremental backups of a real server: verification, expiration and restore.
 
-use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::cli_helpers::events;
 use crate::fixture::start_in_sync;
 use anyhow::{Context, Result, ensure};
@@ -138,13 +138,16 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
         .context("a list")?
         .len();
     ensure!(deleted == 0, "{expired}");
-    chain.repository_command(&["backup", "unpin", &field(&last, "id")]).await?;
+    chain
+        .repository_command(&["backup", "unpin", &field(&last, "id")])
+        .await?;
     chain
         .repository_command(&["backup", "expire", "--last", "1", "--grace", "0s"])
         .await?;
     let remaining = chain.repository_command(&["backup", "list"]).await?;
     ensure!(
-        remaining.as_array()
+        remaining
+            .as_array()
             .is_some_and(|all| all.len() == 1 && all[0]["id"] == second_full["id"]),
         "{remaining}"
     );

@@ -1,6 +1,6 @@
 //! Tests the integrations: PgBouncer during a switchover, hooks, the status page, and the files from `pgctl generate`.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Backend, Cluster, Haproxy, Lab, Pgbouncer, wait_until};
 use nix::sys::signal::Signal;

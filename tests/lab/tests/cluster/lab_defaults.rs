@@ -11,7 +11,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 async fn default_cluster_is_secured_and_detects_failovers() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "defaults", |cluster| cluster).await?;
-    let secret = fixture.cluster.secret.take().context("the cluster has no secret")?;
+    let secret = fixture
+        .cluster
+        .secret
+        .take()
+        .context("the cluster has no secret")?;
     ensure!(!fixture.cluster.pgctl(&["list"]).await?.status.success());
     ensure!(secret.metadata()?.mode() & 0o777 == 0o600);
     ensure!(std::fs::metadata(fixture.cluster.config_path("n1"))?.mode() & 0o777 == 0o640);

@@ -1,9 +1,9 @@
 //! Tests one cluster's lifecycle on each supported major version: bootstrap, backup, failover, rewind, rollout and
 //! PITR.
 
-use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
 use crate::rejoin::{diverge, ensure_diverged_table_is_gone};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, binaries, sql, wait_until};
 use std::fs;

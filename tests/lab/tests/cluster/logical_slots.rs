@@ -1,6 +1,6 @@
 //! Tests that replication slots and their positions survive a change of primary.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, sql, wait_until};
 use std::time::{Duration, Instant};
@@ -27,7 +27,8 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
     .await?;
     let address = |name: &str| fixture.cluster.node(name).pg_address();
     sql::query(address(&fixture.first_primary)?, "CREATE TABLE noted (id int)").await?;
-    let create_slot = "SELECT pg_create_logical_replication_slot('reader', 'test_decoding', false, false, true)";
+    let create_slot =
+        "SELECT pg_create_logical_replication_slot('reader', 'test_decoding', false, false, true)";
     sql::query(address(&fixture.first_primary)?, create_slot).await?;
 
     let read = "SELECT data FROM pg_logical_slot_get_changes('reader', NULL, NULL) \
@@ -46,7 +47,10 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
             let started = Instant::now();
             // The standby restarts to get its copy of an inactive slot.
             while sql::value(address(standby)?, kept).await.unwrap_or_default() != "1" {
-                ensure!(started.elapsed() < RECOVERY_TIMEOUT, "{standby} does not keep the slot");
+                ensure!(
+                    started.elapsed() < RECOVERY_TIMEOUT,
+                    "{standby} does not keep the slot"
+                );
                 // A synchronized slot becomes persistent only after the consumer has advanced past the copy's starting
                 // position.
                 sql::query(address(&primary)?, "SELECT pg_log_standby_snapshot()").await?;
@@ -109,7 +113,10 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
                 .unwrap_or_default()
                 != "1"
             {
-                ensure!(started.elapsed() < RECOVERY_TIMEOUT, "{standby} has no copy of the slot");
+                ensure!(
+                    started.elapsed() < RECOVERY_TIMEOUT,
+                    "{standby} has no copy of the slot"
+                );
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         }
@@ -117,7 +124,10 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
         sql::query(first, "INSERT INTO noted VALUES (1)").await?;
 
         let mut fixture = fixture;
-        let killed = fixture.cluster.node_mut(&fixture.first_primary.clone()).power_off()?;
+        let killed = fixture
+            .cluster
+            .node_mut(&fixture.first_primary.clone())
+            .power_off()?;
         let second = fixture.writable_after(killed).await?;
         let address = |name: &str| fixture.cluster.node(name).pg_address();
         sql::query(address(&second)?, "INSERT INTO noted VALUES (2)").await?;
@@ -127,7 +137,11 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
             .map(|id| format!("table public.noted: INSERT: id[integer]:{id}"))
             .collect();
         ensure!(seen == written, "{}: {seen:?}", server.display());
-        fixture.cluster.node_mut(&fixture.first_primary.clone()).start().await?;
+        fixture
+            .cluster
+            .node_mut(&fixture.first_primary.clone())
+            .start()
+            .await?;
         sql::query(
             address_of(&fixture, &second)?,
             "SELECT pg_drop_replication_slot('reader')",
@@ -149,13 +163,17 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
         .await?;
         let create = "SELECT pg_create_logical_replication_slot('reader', 'test_decoding')";
         sql::query(address_of(&fixture, &second)?, create).await?;
-        wait_until("a new slot with the same name is copied", RECOVERY_TIMEOUT, || async {
-            ensure!(
-                sql::value(address_of(&fixture, other)?, copies).await? == "1",
-                "no copy"
-            );
-            Ok(())
-        })
+        wait_until(
+            "a new slot with the same name is copied",
+            RECOVERY_TIMEOUT,
+            || async {
+                ensure!(
+                    sql::value(address_of(&fixture, other)?, copies).await? == "1",
+                    "no copy"
+                );
+                Ok(())
+            },
+        )
         .await?;
         fixture.finish().await?;
     }
@@ -201,7 +219,11 @@ async fn external_physical_slot_survives_switchover() -> Result<()> {
     for node in cluster.data_nodes() {
         let address = node.pg_address()?;
         let gone = wait_until("no node keeps WAL for it", RECOVERY_TIMEOUT, || async {
-            ensure!(sql::value(address, restart_lsn_query).await? == "none", "{}", node.name());
+            ensure!(
+                sql::value(address, restart_lsn_query).await? == "none",
+                "{}",
+                node.name()
+            );
             Ok(())
         });
         gone.await.with_context(|| node.log_tail(30))?;

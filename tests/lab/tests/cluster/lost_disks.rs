@@ -1,6 +1,6 @@
 //! Tests nodes that return under the same name, but without the data that they acknowledged.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Result, ensure};
 use lab::{DEADLINE, Lab, Mono, wait_until};
 use std::path::Path;
@@ -28,14 +28,21 @@ async fn standby_with_outdated_data_is_not_promoted() -> Result<()> {
     std::fs::remove_dir_all(&data)?;
     std::fs::rename(&older, &data)?;
     fixture.cluster.node_mut(&standby).start().await?;
-    wait_until("the promotion gate blocks the outdated standby", RECOVERY_TIMEOUT, || async {
-        let explanation = fixture.cluster.pgctl_ok(&["explain", "--shut"]).await?;
-        let check = explanation
-            .lines()
-            .find(|line| line.contains("acknowledged-commits-are-kept"));
-        ensure!(check.is_some_and(|check| check.contains(&primary)), "{explanation}");
-        Ok(())
-    })
+    wait_until(
+        "the promotion gate blocks the outdated standby",
+        RECOVERY_TIMEOUT,
+        || async {
+            let explanation = fixture.cluster.pgctl_ok(&["explain", "--shut"]).await?;
+            let check = explanation
+                .lines()
+                .find(|line| line.contains("acknowledged-commits-are-kept"));
+            ensure!(
+                check.is_some_and(|check| check.contains(&primary)),
+                "{explanation}"
+            );
+            Ok(())
+        },
+    )
     .await?;
     ensure!(
         !fixture.cluster.node(&standby).endpoint_is_ok("/primary").await,

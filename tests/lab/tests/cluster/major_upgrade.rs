@@ -1,9 +1,9 @@
 //! Tests a major upgrade under write load: cutover, rollback, a second cutover, and removal of the old cluster.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
-    upgradable_cluster, switch_writer, switch_clusters, query_via_socket, logs, new_servers, start_upgrade, upgrade_status, two_versions,
-    wait_for_phase, writable_server,
+    logs, new_servers, query_via_socket, start_upgrade, switch_clusters, switch_writer, two_versions,
+    upgradable_cluster, upgrade_status, wait_for_phase, writable_server,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{History, Lab, Mono, binaries, sql, verify, wait_until};
@@ -70,12 +70,13 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     wait_for_phase(&fixture, "following").await?;
 
     // The first writer has only the old servers' addresses.
-    let before = switch_writer(&mut fixture, &[old_servers.clone(), new_addresses.clone()].concat()).await?;
+    let before = switch_writer(
+        &mut fixture,
+        &[old_servers.clone(), new_addresses.clone()].concat(),
+    )
+    .await?;
     let frozen = sql::query(first, "CREATE TABLE shop.late (x int)").await;
-    ensure!(
-        frozen.is_err(),
-        "the schema was changed during the upgrade"
-    );
+    ensure!(frozen.is_err(), "the schema was changed during the upgrade");
     sql::query(first, "CREATE TEMP TABLE passing (x int)").await?;
 
     ensure!(writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await? == first);
@@ -84,7 +85,10 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     let consumer = LogicalConsumer::start(&fixture, old, first).await?;
     let output = switch_clusters(&fixture, "cutover", "switched").await?;
     eprintln!("there: {output}");
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let second = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
     ensure!(new_addresses.contains(&second), "clients are still at {second}");
     consumer.verify_no_missed_rows(&fixture, second).await?;
@@ -98,7 +102,10 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
 
     let output = switch_clusters(&fixture, "rollback", "following").await?;
     eprintln!("back: {output}");
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     ensure!(writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await? == first);
     let rows = sql::query(
         first,
@@ -117,7 +124,10 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     let content = sql::query(writable_server(&old_servers).await?, CONTENT).await?;
 
     crash_agent_during_cutover(&mut fixture, "cutover-recorded", "switched", &new_addresses).await?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let last = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
     ensure!(
         sql::query(last, CONTENT).await? == content,
@@ -167,7 +177,9 @@ async fn check_abort_cleans_up(fixture: &Fixture, to: &str) -> Result<()> {
         data_dirs.push((data.to_owned(), format!("{}-{to}", data.display())));
     }
     wait_until("the new cluster is being made", RECOVERY_TIMEOUT, || async {
-        let made = data_dirs.iter().any(|(_, new)| std::path::Path::new(new).exists());
+        let made = data_dirs
+            .iter()
+            .any(|(_, new)| std::path::Path::new(new).exists());
         ensure!(made, "no node has begun");
         Ok(())
     })
@@ -234,12 +246,7 @@ impl LogicalConsumer {
             &written,
         ];
         let log = lab.dir().join("reader.log");
-        let program = host.run(
-            lab.servers_run_as(),
-            &log,
-            &bin_dir.join("pg_recvlogical"),
-            &args,
-        )?;
+        let program = host.run(lab.servers_run_as(), &log, &bin_dir.join("pg_recvlogical"), &args)?;
         Ok(LogicalConsumer {
             program,
             file,
@@ -278,13 +285,13 @@ impl LogicalConsumer {
 
 /// Powers off the machine that runs both primaries, and waits until the data has been copied again. The new cluster may
 /// have received changes that the old cluster's next primary lacks, and would miss the changes that replace them.
-async fn fail_over_both_clusters(
-    fixture: &mut Fixture,
-    old_servers: &[SocketAddr],
-) -> Result<SocketAddr> {
+async fn fail_over_both_clusters(fixture: &mut Fixture, old_servers: &[SocketAddr]) -> Result<SocketAddr> {
     let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     fixture.cluster.node_mut(&primary).power_off()?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     wait_for_phase(fixture, "copying").await?;
     fixture.cluster.node_mut(&primary).start().await?;
     wait_for_phase(fixture, "following").await?;
@@ -310,19 +317,23 @@ async fn crash_agent_during_cutover(
     cluster.node_mut(&primary).start().await?;
     let old_servers = cluster.pg_addresses();
     let all = [new_servers(&old_servers), old_servers].concat();
-    let settled = wait_until("one side serves and the other follows", RECOVERY_TIMEOUT, || async {
-        let server = writable_server(&all).await?;
-        let streams = "SELECT active FROM pg_replication_slots WHERE slot_name LIKE 'upgrade%'";
-        ensure!(serving.contains(&server), "{server} accepts writes");
-        ensure!(phase == "switched" || sql::value(server, streams).await? == "t");
-        let upgrade = &upgrade_status(fixture).await?["upgrade"];
-        // The cutover made the subscription asynchronous. It becomes synchronous again only if it has missed nothing.
-        if phase == "following" {
-            ensure!(subscription_is_synchronous(fixture, server)?);
-        }
-        ensure!(upgrade["phase"] == phase && upgrade["order"] == "", "{upgrade}");
-        Ok(())
-    });
+    let settled = wait_until(
+        "one side serves and the other follows",
+        RECOVERY_TIMEOUT,
+        || async {
+            let server = writable_server(&all).await?;
+            let streams = "SELECT active FROM pg_replication_slots WHERE slot_name LIKE 'upgrade%'";
+            ensure!(serving.contains(&server), "{server} accepts writes");
+            ensure!(phase == "switched" || sql::value(server, streams).await? == "t");
+            let upgrade = &upgrade_status(fixture).await?["upgrade"];
+            // The cutover made the subscription asynchronous. It becomes synchronous again only if it has missed nothing.
+            if phase == "following" {
+                ensure!(subscription_is_synchronous(fixture, server)?);
+            }
+            ensure!(upgrade["phase"] == phase && upgrade["order"] == "", "{upgrade}");
+            Ok(())
+        },
+    );
     settled.await.with_context(|| logs(fixture))
 }
 
@@ -344,5 +355,8 @@ fn count_cluster_switches(history: &History, old_servers: &[SocketAddr]) -> usiz
     let mut acks: Vec<_> = history.acks.iter().collect();
     acks.sort_by_key(|ack| ack.sent);
     let on_old_cluster: Vec<bool> = acks.iter().map(|ack| old_servers.contains(&ack.server)).collect();
-    on_old_cluster.windows(2).filter(|pair| pair[0] != pair[1]).count()
+    on_old_cluster
+        .windows(2)
+        .filter(|pair| pair[0] != pair[1])
+        .count()
 }

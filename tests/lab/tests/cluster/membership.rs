@@ -1,7 +1,7 @@
 //! Tests adding, removing and replacing members.
 
-use crate::cli_helpers::{events, member, expect_failure};
-use crate::fixture::{self, RECOVERY_TIMEOUT, Fixture};
+use crate::cli_helpers::{events, expect_failure, member};
+use crate::fixture::{self, Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
 use nix::sys::signal::Signal;
@@ -35,7 +35,10 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
     fixture.cluster.wait_in_sync(3, RECOVERY_TIMEOUT).await?;
     wait_until("the new node votes", RECOVERY_TIMEOUT, || async {
         let member_status = member(&fixture.cluster, "n4").await?.context("n4 is a member")?;
-        ensure!(member_status["voter"] == true && member_status["id"] == 4, "{member_status}");
+        ensure!(
+            member_status["voter"] == true && member_status["id"] == 4,
+            "{member_status}"
+        );
         Ok(())
     })
     .await?;
@@ -68,7 +71,10 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
         .pgctl_ok(&["member", "maintenance", "n4", "on"])
         .await?;
     wait_until("n4 can be removed", RECOVERY_TIMEOUT, || async {
-        fixture.cluster.pgctl_ok(&["member", "remove", "n4", "--yes"]).await
+        fixture
+            .cluster
+            .pgctl_ok(&["member", "remove", "n4", "--yes"])
+            .await
     })
     .await?;
     ensure!(
@@ -92,8 +98,7 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wiped_node_gets_new_id_and_duplicate_is_rejected() -> Result<()>
-{
+async fn wiped_node_gets_new_id_and_duplicate_is_rejected() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "wiped", |cluster| cluster.timing("lan-fast")).await?;
     let wiped = fixture.standbys[0].clone();
@@ -135,7 +140,9 @@ async fn wiped_node_gets_new_id_and_duplicate_is_rejected() -> Result<()>
         },
     )
     .await?;
-    let still = member(&fixture.cluster, &wiped).await?.context("a member still")?;
+    let still = member(&fixture.cluster, &wiped)
+        .await?
+        .context("a member still")?;
     ensure!(
         still["id"] == after["id"] && still["peer"] == after["peer"],
         "{after} became {still}"
@@ -215,7 +222,8 @@ async fn remove(cluster: &Cluster, name: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
     let lab = Lab::new()?;
-    let mut fixture = Fixture::start(&lab, "shrink", |cluster| cluster.data_nodes(4).timing("default")).await?;
+    let mut fixture =
+        Fixture::start(&lab, "shrink", |cluster| cluster.data_nodes(4).timing("default")).await?;
     let [down, third, second] = &fixture.standbys.clone()[..] else {
         anyhow::bail!("expected three standbys");
     };
@@ -247,13 +255,17 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
     drop(fixture.cluster.remove_node(second));
 
     down.start().await?;
-    wait_until("the returning node knows of its removal", RECOVERY_TIMEOUT, || async {
-        ensure!(!down.endpoint_is_ok("/replica").await, "it takes readers");
-        let response = format!("{:?}", down.http("/replica").await?);
-        ensure!(response.contains("was removed"), "{response}");
-        ensure!(down.postmaster_pid().is_none(), "its server is running");
-        Ok(())
-    })
+    wait_until(
+        "the returning node knows of its removal",
+        RECOVERY_TIMEOUT,
+        || async {
+            ensure!(!down.endpoint_is_ok("/replica").await, "it takes readers");
+            let response = format!("{:?}", down.http("/replica").await?);
+            ensure!(response.contains("was removed"), "{response}");
+            ensure!(down.postmaster_pid().is_none(), "its server is running");
+            Ok(())
+        },
+    )
     .await?;
 
     // A new epoch needs releases from every voter set that is still recorded.

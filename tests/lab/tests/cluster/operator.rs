@@ -1,6 +1,6 @@
 //! Tests routine operations on one cluster: configuration changes, restarts, member tags, reinitialization and pauses.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Result, ensure};
 use lab::{Lab, wait_until};
 
@@ -168,7 +168,14 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
     let (upstream, downstream) = (&others[0], &others[1]);
     let source = format!("replicatefrom={upstream}");
     cluster
-        .pgctl_ok(&["member", "tag", downstream, &source, "noloadbalance=true", "nosync=true"])
+        .pgctl_ok(&[
+            "member",
+            "tag",
+            downstream,
+            &source,
+            "noloadbalance=true",
+            "nosync=true",
+        ])
         .await?;
     wait_until("it streams from the other standby", RECOVERY_TIMEOUT, || async {
         let topology = cluster.pgctl_ok(&["topology"]).await?;
@@ -177,13 +184,21 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
         ensure!(depth(downstream) > depth(upstream), "{topology}");
         let status = cluster.pgctl_ok(&["list"]).await?;
         ensure!(status.contains(&format!("ANY 1 ({upstream})")), "{status}");
-        ensure!(!cluster.node(downstream).endpoint_is_ok("/replica").await, "{downstream} takes readers");
+        ensure!(
+            !cluster.node(downstream).endpoint_is_ok("/replica").await,
+            "{downstream} takes readers"
+        );
         Ok(())
     })
     .await?;
     // A delayed standby lags on purpose and is still healthy.
-    cluster.pgctl_ok(&["member", "tag", downstream, "delay=1h"]).await?;
-    let delay = lab::sql::value(cluster.node(downstream).pg_address()?, "SHOW recovery_min_apply_delay");
+    cluster
+        .pgctl_ok(&["member", "tag", downstream, "delay=1h"])
+        .await?;
+    let delay = lab::sql::value(
+        cluster.node(downstream).pg_address()?,
+        "SHOW recovery_min_apply_delay",
+    );
     ensure!(delay.await? == "1h", "not yet");
     let refused = cluster
         .pgctl(&["member", "tag", upstream, &format!("replicatefrom={downstream}")])

@@ -1,6 +1,6 @@
 //! Tests network partitions. They need root for network namespaces, and are skipped without it.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, Target, Writer, WriterOptions, verify, wait_until};
 
@@ -77,8 +77,7 @@ async fn fails_over_when_primary_cannot_send() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_primary_stops_acknowledging_before_new_one_starts()
--> Result<()> {
+async fn old_primary_stops_acknowledging_before_new_one_starts() -> Result<()> {
     let Some(lab) = lab_with_network() else {
         return Ok(());
     };

@@ -1,9 +1,9 @@
 //! Tests major upgrades that use `pg_upgrade`, including rollback and a second cutover.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
-    upgradable_cluster, switch_writer, start_writer, switch_clusters, logs, new_servers, start_upgrade, upgrade_status, two_versions,
-    wait_for_phase, writable_server,
+    logs, new_servers, start_upgrade, start_writer, switch_clusters, switch_writer, two_versions,
+    upgradable_cluster, upgrade_status, wait_for_phase, writable_server,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, Mono, sql, verify, wait_until};
@@ -19,7 +19,8 @@ INSERT INTO without_a_key SELECT generate_series(1, 100);
 CREATE MATERIALIZED VIEW counted AS SELECT count(*) FROM without_a_key;
 SELECT lo_from_bytea(4711, 'a large object');
 ";
-const CONTENT_DIGEST: &str = "SELECT (SELECT count FROM counted) || ' ' || (SELECT count(*) FROM without_a_key)
+const CONTENT_DIGEST: &str =
+    "SELECT (SELECT count FROM counted) || ' ' || (SELECT count(*) FROM without_a_key)
     || ' ' || convert_from(lo_get(4711), 'UTF8') || ' ' || current_setting('work_mem')";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,7 +73,9 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
             "{verdict:?}"
         );
     }
-    wait_for_streaming_standby(second).await.with_context(|| logs(&fixture))?;
+    wait_for_streaming_standby(second)
+        .await
+        .with_context(|| logs(&fixture))?;
 
     let refused = fixture.cluster.pgctl(&["upgrade", "rollback", "--yes"]).await?;
     ensure!(
@@ -85,7 +88,10 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         .pgctl_ok(&back)
         .await
         .with_context(|| logs(&fixture))?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let third = writable_server(&all).await?;
     ensure!(old_servers.contains(&third), "clients are still at {third}");
     let verdict = verify(third, &before).await?;
@@ -93,10 +99,17 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
     let writer = start_writer(&all, 300);
     drop(std::mem::replace(&mut fixture.writer, writer).stop().await);
     // The node whose files were shared by both versions is reinitialized.
-    wait_for_streaming_standby(third).await.with_context(|| logs(&fixture))?;
+    wait_for_streaming_standby(third)
+        .await
+        .with_context(|| logs(&fixture))?;
 
     let restart_upgrade = || start_upgrade(&fixture, new, &["--pg-upgrade"]);
-    wait_until("every node has removed the first attempt", RECOVERY_TIMEOUT, restart_upgrade).await?;
+    wait_until(
+        "every node has removed the first attempt",
+        RECOVERY_TIMEOUT,
+        restart_upgrade,
+    )
+    .await?;
     wait_for_phase(&fixture, "ready").await?;
     crash_agent_during_conversion(&mut fixture, &old_servers).await?;
     let output = fixture
@@ -107,7 +120,10 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
     eprintln!("there again: {output}");
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
     ensure!(upgrade_status(&fixture).await?["upgrade"]["phase"] == "finished");
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let last = writable_server(&all).await?;
     ensure!(new_addresses.contains(&last), "clients are still at {last}");
     eprintln!("{}", fixture.cluster.pgctl_ok(&["events"]).await?);
@@ -133,7 +149,10 @@ async fn crash_agent_during_conversion(fixture: &mut Fixture, old_servers: &[Soc
         let parent_dir = data.parent().context("it is in a folder")?;
         wait_until("pg_upgrade has the new server up", RECOVERY_TIMEOUT, || async {
             let mut entries = std::fs::read_dir(parent_dir)?.flatten().map(|entry| entry.path());
-            let converting_dir = entries.find(|path| path.extension().is_some_and(|extension| extension == "converting"));
+            let converting_dir = entries.find(|path| {
+                path.extension()
+                    .is_some_and(|extension| extension == "converting")
+            });
             let converting_dir = converting_dir.context("it has not begun")?;
             ensure!(converting_dir.join("postmaster.pid").exists(), "not yet");
             Ok(())
@@ -218,25 +237,36 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
     let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
     let stderr = String::from_utf8_lossy(&refused.stderr);
     ensure!(
-        !refused.status.success() && stderr.contains("could not start the cutover") && stderr.contains("left over"),
+        !refused.status.success()
+            && stderr.contains("could not start the cutover")
+            && stderr.contains("left over"),
         "{refused:?}"
     );
     sql::query(first, "ROLLBACK PREPARED 'left over'").await?;
 
     let output = switch_clusters(&fixture, "cutover", "switched").await?;
     eprintln!("there: {output}");
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let second = writable_server(&all).await?;
     ensure!(new_addresses.contains(&second), "clients are still at {second}");
     switch_clusters(&fixture, "rollback", "following").await?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let back = writable_server(&all).await?;
     ensure!(old_servers.contains(&back), "clients are still at {back}");
 
     switch_clusters(&fixture, "cutover", "switched").await?;
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
     wait_for_phase(&fixture, "finished").await?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let last = writable_server(&new_addresses).await?;
     ensure!(
         sql::value(last, EXTENSION_IS_CURRENT).await? == "t",
@@ -293,13 +323,17 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
 
     // Whether the file system supports cloning must be reported before any downtime begins.
     start_upgrade(&fixture, new, &["--pg-upgrade=clone"]).await?;
-    wait_until("it is known whether files can be cloned", RECOVERY_TIMEOUT, || async {
-        let status = upgrade_status(&fixture).await?;
-        let note = status["upgrade"]["note"].as_str().unwrap_or_default();
-        let reported = note.contains("could not clone") && note.contains("--pg-upgrade=copy");
-        ensure!(status["upgrade"]["phase"] == "ready" || reported, "{status}");
-        Ok(())
-    })
+    wait_until(
+        "it is known whether files can be cloned",
+        RECOVERY_TIMEOUT,
+        || async {
+            let status = upgrade_status(&fixture).await?;
+            let note = status["upgrade"]["note"].as_str().unwrap_or_default();
+            let reported = note.contains("could not clone") && note.contains("--pg-upgrade=copy");
+            ensure!(status["upgrade"]["phase"] == "ready" || reported, "{status}");
+            Ok(())
+        },
+    )
     .await?;
     fixture.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;
 
@@ -313,7 +347,11 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
         String::from_utf8_lossy(&refused.stderr).contains("subscription:postgres:inbound"),
         "{refused:?}"
     );
-    sql::query(old_servers[0], "ALTER SUBSCRIPTION inbound SET (slot_name = NONE)").await?;
+    sql::query(
+        old_servers[0],
+        "ALTER SUBSCRIPTION inbound SET (slot_name = NONE)",
+    )
+    .await?;
     sql::query(old_servers[0], "DROP SUBSCRIPTION inbound").await?;
     // The postmaster waits for the archiver after its shutdown checkpoint, so it is killed and leaves its lock file.
     let archiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'";
@@ -321,19 +359,23 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     let archiver = fixture.cluster.node("n1").host().outer_pid(archiver);
     lab::processes::signal(archiver.context("the archiver")?, Signal::SIGSTOP)?;
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
-    wait_until("the new version serves what was there", RECOVERY_TIMEOUT, || async {
-        let server = writable_server(&all).await?;
-        ensure!(new_addresses.contains(&server), "clients are still at {server}");
-        let words = "SELECT string_agg(word, ' ' ORDER BY word) FROM words";
-        let words = sql::query_in(server, "sorted", words).await?;
-        ensure!(words[0][0].as_deref() == Some("Ähre apfel Zebra"), "{words:?}");
-        let newest = sql::query_in(server, "sorted", EXTENSION_IS_CURRENT).await?;
-        ensure!(
-            newest[0][0].as_deref() == Some("t"),
-            "the extension is an old one"
-        );
-        Ok(())
-    })
+    wait_until(
+        "the new version serves what was there",
+        RECOVERY_TIMEOUT,
+        || async {
+            let server = writable_server(&all).await?;
+            ensure!(new_addresses.contains(&server), "clients are still at {server}");
+            let words = "SELECT string_agg(word, ' ' ORDER BY word) FROM words";
+            let words = sql::query_in(server, "sorted", words).await?;
+            ensure!(words[0][0].as_deref() == Some("Ähre apfel Zebra"), "{words:?}");
+            let newest = sql::query_in(server, "sorted", EXTENSION_IS_CURRENT).await?;
+            ensure!(
+                newest[0][0].as_deref() == Some("t"),
+                "the extension is an old one"
+            );
+            Ok(())
+        },
+    )
     .await?;
     let back = ["upgrade", "rollback", "--yes", "--accept-data-loss"];
     fixture.cluster.pgctl_ok(&back).await?;
@@ -353,7 +395,9 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     let refused = fixture.cluster.pgctl(&back).await?;
     let stderr = String::from_utf8_lossy(&refused.stderr);
     ensure!(
-        !refused.status.success() && stderr.contains("cannot roll back") && stderr.contains("pgctl upgrade finish"),
+        !refused.status.success()
+            && stderr.contains("cannot roll back")
+            && stderr.contains("pgctl upgrade finish"),
         "{refused:?}"
     );
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;

@@ -1,11 +1,14 @@
 //! Tests `pg_upgrade --swap`, which moves the files out of the old data directory. That cannot be undone, and it can
 //! fail midway.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
-    switch_writer, switch_clusters, logs, new_servers, bin_dir_with_wrapper, start_upgrade, two_versions, wait_for_phase, writable_server,
+    bin_dir_with_wrapper, logs, new_servers, start_upgrade, switch_clusters, switch_writer, two_versions,
+    wait_for_phase, writable_server,
 };
-use crate::upgrade_tablespaces::{wait_for_table_on, cluster_with_tablespace_fs, create_tablespace_and_table};
+use crate::upgrade_tablespaces::{
+    cluster_with_tablespace_fs, create_tablespace_and_table, wait_for_table_on,
+};
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, Mono, verify, wait_until};
 
@@ -25,7 +28,11 @@ async fn standby_serves_old_version_after_failed_swap() -> Result<()> {
     create_tablespace_and_table(fixture.cluster.node(&fixture.first_primary).pg_address()?, &fast).await?;
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
-    switch_writer(&mut fixture, &[old_servers.clone(), new_addresses.clone()].concat()).await?;
+    switch_writer(
+        &mut fixture,
+        &[old_servers.clone(), new_addresses.clone()].concat(),
+    )
+    .await?;
     let failure_marker = lab.dir().join("pg_upgrade-fails");
     std::fs::write(&failure_marker, "")?;
     // While the marker file exists, `pg_upgrade` does all of its work and then reports failure.
@@ -44,13 +51,20 @@ async fn standby_serves_old_version_after_failed_swap() -> Result<()> {
         !refused.status.success() && stderr.contains("reverted to the old version"),
         "{refused:?}"
     );
-    let second = wait_until("the other node serves the old version", RECOVERY_TIMEOUT, || async {
-        let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
-        ensure!(primary != first, "{first} is the primary");
-        Ok(primary)
-    });
+    let second = wait_until(
+        "the other node serves the old version",
+        RECOVERY_TIMEOUT,
+        || async {
+            let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+            ensure!(primary != first, "{first} is the primary");
+            Ok(primary)
+        },
+    );
     let second = second.await.with_context(|| logs(&fixture))?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     ensure!(writable_server(&old_servers).await? == fixture.cluster.node(&second).pg_address()?);
 
     ensure!(
@@ -64,7 +78,10 @@ async fn standby_serves_old_version_after_failed_swap() -> Result<()> {
     switch_clusters(&fixture, "cutover", "switched")
         .await
         .with_context(|| logs(&fixture))?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let serving = writable_server(&new_addresses).await?;
     wait_for_table_on(&fixture, &new_addresses).await?;
     let history = fixture.writer.stop().await;

@@ -1,8 +1,8 @@
 //! Tests `pgctl procedure` on real clusters, and procedures that must survive an agent crash.
 
-use crate::archive::{wait_until_archived, create_repository_dir};
+use crate::archive::{create_repository_dir, wait_until_archived};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, expect_error_id, start_with_goods, wait_for_value};
 use crate::rollouts::{OWNER, RolloutFixture};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, expect_error_id, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use serde_json::Value;
@@ -14,12 +14,20 @@ async fn procedure(cluster: &Cluster, args: &[&str]) -> Result<Value> {
     serde_json::from_str(&output).context(output)
 }
 
-async fn wait_for_procedure(cluster: &Cluster, kind: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {
-    wait_until(&format!("the {kind} has come far enough"), RECOVERY_TIMEOUT, || async {
-        let record = procedure(cluster, &["show", kind]).await?;
-        ensure!(condition(&record), "{record}");
-        Ok(record)
-    })
+async fn wait_for_procedure(
+    cluster: &Cluster,
+    kind: &str,
+    condition: impl Fn(&Value) -> bool,
+) -> Result<Value> {
+    wait_until(
+        &format!("the {kind} has come far enough"),
+        RECOVERY_TIMEOUT,
+        || async {
+            let record = procedure(cluster, &["show", kind]).await?;
+            ensure!(condition(&record), "{record}");
+            Ok(record)
+        },
+    )
     .await
 }
 
@@ -36,7 +44,11 @@ async fn rollout_reports_rate_and_can_be_paused_resumed_canceled() -> Result<()>
     let rollout_fixture = RolloutFixture::start(&lab, "controls", &["shop"], script).await?;
     let cluster = &rollout_fixture.fixture.cluster;
     let slowly = "CREATE FUNCTION slowly() RETURNS bool LANGUAGE sql AS 'SELECT pg_sleep(0.01) IS NOT NULL'";
-    rollout_fixture.primary("shop").await?.batch_execute(slowly).await?;
+    rollout_fixture
+        .primary("shop")
+        .await?
+        .batch_execute(slowly)
+        .await?;
     let script = rollout_fixture.script.to_str().context("a UTF-8 path")?;
     cluster
         .pgctl_ok(&["ddl", "apply", "--yes", "--detach", "--database", "shop", script])

@@ -2,7 +2,7 @@
 //! archives.
 
 use crate::cli_helpers::{epoch, events, wait_for_explanation};
-use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value, start_with_goods};
+use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Node, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -95,10 +95,14 @@ async fn catalog_lock_causes_no_failover_and_no_stuck_restart() -> Result<()> {
 
     cluster.node("n1").signal_agent(Signal::SIGKILL)?;
     cluster.node_mut("n1").start().await?;
-    wait_until("the restarted agent accepts writers", RECOVERY_TIMEOUT, || async {
-        ensure!(cluster.node("n1").endpoint_is_ok("/primary").await);
-        Ok(())
-    })
+    wait_until(
+        "the restarted agent accepts writers",
+        RECOVERY_TIMEOUT,
+        || async {
+            ensure!(cluster.node("n1").endpoint_is_ok("/primary").await);
+            Ok(())
+        },
+    )
     .await?;
     locker.batch_execute("LOCK pg_class").await?;
     shop.batch_execute("CREATE DATABASE afterward").await?;
@@ -157,10 +161,14 @@ async fn replaced_configuration_files_are_repaired_without_a_failover() -> Resul
         let lock_out = "SELECT pg_reload_conf(); SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgctl-agent'";
         client.batch_execute(lock_out).await?;
     }
-    wait_until("each agent has restored its entries", RECOVERY_TIMEOUT, || async {
-        ensure!(events(&cluster, "configuration-repaired").await?.len() == 3);
-        Ok(())
-    })
+    wait_until(
+        "each agent has restored its entries",
+        RECOVERY_TIMEOUT,
+        || async {
+            ensure!(events(&cluster, "configuration-repaired").await?.len() == 3);
+            Ok(())
+        },
+    )
     .await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     assert_eq!(epoch(&cluster).await?, before);

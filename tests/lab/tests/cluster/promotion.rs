@@ -1,7 +1,7 @@
 //! Tests that a standby is promoted only with all WAL that it pledged, and that a node can restart after an interrupted
 //! promotion.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, wait_for_value, start_with_goods};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 use std::fs::File;

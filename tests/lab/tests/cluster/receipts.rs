@@ -1,7 +1,7 @@
 //! Tests fencing of servers that the agent did not expect: one whose data directory has moved, and a manually promoted
 //! standby.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Node, OsUser, processes, wait_until};
 use nix::sys::signal::Signal;

@@ -2,8 +2,8 @@
 
 use crate::archive::create_repository_dir;
 use crate::cli_helpers::events;
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::partition::lab_with_network;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, OsUser, wait_until};
 use nix::sys::signal::Signal;
@@ -115,7 +115,11 @@ pub async fn ensure_diverged_table_is_gone(fixture: &Fixture) -> Result<()> {
         let found = node
             .sql("SELECT 1 FROM pg_class WHERE relname = 'only_here'")
             .await?;
-        ensure!(found.is_empty(), "{} has a table from the diverged timeline", node.name());
+        ensure!(
+            found.is_empty(),
+            "{} has a table from the diverged timeline",
+            node.name()
+        );
     }
     Ok(())
 }
@@ -159,19 +163,26 @@ async fn interrupted_rewind_falls_back_to_reinit() -> Result<()> {
         .node
         .state_dir
         .join("pg_rewind.log");
-    wait_until("the rewind is killed while it copies", RECOVERY_TIMEOUT, || async {
-        let text = std::fs::read_to_string(&output)?;
-        ensure!(text.contains("need to copy"), "it has not begun to copy");
-        let processes = fixture.cluster.node(&first).host().processes();
-        let rewind = processes.iter().find(|process| process.name == "pg_rewind");
-        lab::processes::signal(rewind.context("it has ended")?.pid, Signal::SIGKILL)?;
-        Ok(())
-    })
+    wait_until(
+        "the rewind is killed while it copies",
+        RECOVERY_TIMEOUT,
+        || async {
+            let text = std::fs::read_to_string(&output)?;
+            ensure!(text.contains("need to copy"), "it has not begun to copy");
+            let processes = fixture.cluster.node(&first).host().processes();
+            let rewind = processes.iter().find(|process| process.name == "pg_rewind");
+            lab::processes::signal(rewind.context("it has ended")?.pid, Signal::SIGKILL)?;
+            Ok(())
+        },
+    )
     .await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure_diverged_table_is_gone(&fixture).await?;
     let set_aside_events = events(&fixture.cluster, "data-set-aside").await?;
-    ensure!(set_aside_events.len() == 1 && set_aside_events[0].starts_with(&first), "{set_aside_events:?}");
+    ensure!(
+        set_aside_events.len() == 1 && set_aside_events[0].starts_with(&first),
+        "{set_aside_events:?}"
+    );
     fixture.finish().await?;
     Ok(())
 }
@@ -258,7 +269,10 @@ async fn failed_rewind_reinitializes_and_sets_old_data_aside() -> Result<()> {
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure_diverged_table_is_gone(&fixture).await?;
     let set_aside_events = events(&fixture.cluster, "data-set-aside").await?;
-    ensure!(set_aside_events.len() == 1 && set_aside_events[0].starts_with(&first), "{set_aside_events:?}");
+    ensure!(
+        set_aside_events.len() == 1 && set_aside_events[0].starts_with(&first),
+        "{set_aside_events:?}"
+    );
     let dir = dir_in_event(&set_aside_events[0])?;
     ensure!(
         dir.join("PG_VERSION").is_file() && dir.join("pgctl-set-aside.txt").is_file(),

@@ -1,7 +1,7 @@
 //! Tests automatic repository maintenance: discarding WAL at the queue limit, and scheduled verification, repair,
 //! expiration and dumps.
 
-use crate::archive::{wait_until_archived, newest_segment, create_repository_dir};
+use crate::archive::{create_repository_dir, newest_segment, wait_until_archived};
 use crate::cli_helpers::events;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, start_with_goods};
 use anyhow::{Context, Result, ensure};
@@ -66,15 +66,19 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
     })
     .await?;
     remote_store.reset_script();
-    let done = wait_until("the requested full backup is complete", RECOVERY_TIMEOUT, || async {
-        let schedule = cluster
-            .pgctl_ok(&["backup", "schedule", "show", "-o", "json"])
-            .await?;
-        let schedule: Value = serde_json::from_str(&schedule)?;
-        let done = schedule["work"][0]["last_done"].clone();
-        ensure!(done["id"].is_string(), "{schedule}");
-        Ok(done)
-    })
+    let done = wait_until(
+        "the requested full backup is complete",
+        RECOVERY_TIMEOUT,
+        || async {
+            let schedule = cluster
+                .pgctl_ok(&["backup", "schedule", "show", "-o", "json"])
+                .await?;
+            let schedule: Value = serde_json::from_str(&schedule)?;
+            let done = schedule["work"][0]["last_done"].clone();
+            ensure!(done["id"].is_string(), "{schedule}");
+            Ok(done)
+        },
+    )
     .await?;
     ensure!(!events(&cluster, "backup-ordered").await?.is_empty(), "{done}");
     let gaps = cluster
@@ -126,7 +130,10 @@ async fn backup_with_discarded_wal_fails_and_is_retaken() -> Result<()> {
     );
     cluster.pgctl_ok(&["backup", "create", "--order"]).await?;
     wait_until("the backup waits for its WAL", JOB_TIMEOUT, || async {
-        let copied = remote_store.keys().into_iter().any(|key| key.ends_with("/backup"));
+        let copied = remote_store
+            .keys()
+            .into_iter()
+            .any(|key| key.ends_with("/backup"));
         ensure!(copied, "it is not finished");
         Ok(())
     })
@@ -291,7 +298,10 @@ async fn damaged_object_is_quarantined_and_replaced() -> Result<()> {
         message.first().cloned().context("not yet")
     })
     .await?;
-    ensure!(message.contains(&next) && message.contains("quarantine/n1"), "{message}");
+    ensure!(
+        message.contains(&next) && message.contains("quarantine/n1"),
+        "{message}"
+    );
     let config = cluster.config_path("n1");
     cluster
         .pgctl_ok(&["backup", "verify", "--config", &config])

@@ -1,7 +1,7 @@
 //! Tests that duplicate, misdirected and untimely requests get a clear response.
 
-use crate::cli_helpers::{epoch, json, member, expect_failure, run_pgctl};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::cli_helpers::{epoch, expect_failure, json, member, run_pgctl};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, wait_until};
 use proto::control::control_client::ControlClient;
@@ -9,7 +9,12 @@ use proto::control::{Progress, SwitchoverRequest};
 use std::net::SocketAddr;
 
 /// Sends a switchover request to one agent, and returns its final progress message.
-async fn request_switchover(cluster: &Cluster, agent: SocketAddr, request: &str, to: &str) -> Result<Progress> {
+async fn request_switchover(
+    cluster: &Cluster,
+    agent: SocketAddr,
+    request: &str,
+    to: &str,
+) -> Result<Progress> {
     let secret = cluster.secret.as_deref().context("the cluster has no secret")?;
     let credentials = trust::Credentials::open(secret, trust::Principal::Admin("test".to_owned()))?;
     let trust = trust::Trust {
@@ -115,11 +120,15 @@ async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
     );
     // Without a majority, the agent still shows its cached state and reports that writes are unavailable.
     cluster.pgctl_ok(&["--endpoint", &survivor, "list"]).await?;
-    wait_until("status says that there are no writes", RECOVERY_TIMEOUT, || async {
-        let output = run_pgctl(&cluster, &["--endpoint", &survivor, "status", "--check"]).await?;
-        ensure!(output.code == 1, "{output:?}");
-        Ok(())
-    })
+    wait_until(
+        "status says that there are no writes",
+        RECOVERY_TIMEOUT,
+        || async {
+            let output = run_pgctl(&cluster, &["--endpoint", &survivor, "status", "--check"]).await?;
+            ensure!(output.code == 1, "{output:?}");
+            Ok(())
+        },
+    )
     .await
 }
 
@@ -165,7 +174,9 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     fixture.writer.wait_for_ack_after(off, RECOVERY_TIMEOUT).await?;
     fixture.writer.wait_for_acks(100, RECOVERY_TIMEOUT).await?;
     wait_until("the cluster has noticed", RECOVERY_TIMEOUT, || async {
-        let member_status = member(&fixture.cluster, &lagging).await?.context("it is a member")?;
+        let member_status = member(&fixture.cluster, &lagging)
+            .await?
+            .context("it is a member")?;
         ensure!(member_status["state"] == "silent", "{member_status}");
         Ok(())
     })

@@ -1,6 +1,6 @@
 //! `restore --table` and `dump restore --table`: a table comes back with everything that belongs to it.
 
-use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::fixture::start_in_sync;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql};

@@ -1,6 +1,6 @@
 //! Restores give the rows of their target, whatever the timelines in the archive are.
 
-use crate::archive::{RestoreHost, wait_until_archived, incarnations, create_repository_dir};
+use crate::archive::{RestoreHost, create_repository_dir, incarnations, wait_until_archived};
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};

@@ -1,6 +1,6 @@
 //! Tests that interrupted schema changes finish with the same result as uninterrupted ones.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, Mono, wait_until};
 use serde_json::Value;
@@ -63,7 +63,12 @@ pub(super) struct RolloutFixture {
 }
 
 impl RolloutFixture {
-    pub(super) async fn start(lab: &Lab, name: &str, databases: &[&str], script: &str) -> Result<RolloutFixture> {
+    pub(super) async fn start(
+        lab: &Lab,
+        name: &str,
+        databases: &[&str],
+        script: &str,
+    ) -> Result<RolloutFixture> {
         RolloutFixture::from_builder(Cluster::builder(lab, name), databases, script).await
     }
 
@@ -76,7 +81,11 @@ impl RolloutFixture {
         RolloutFixture::from_builder(Cluster::builder(lab, name).timing("lan-fast"), databases, script).await
     }
 
-    async fn from_builder(builder: ClusterBuilder, databases: &[&str], script: &str) -> Result<RolloutFixture> {
+    async fn from_builder(
+        builder: ClusterBuilder,
+        databases: &[&str],
+        script: &str,
+    ) -> Result<RolloutFixture> {
         let fixture = Fixture::from_cluster(builder.rollout_role(OWNER).build()?).await?;
         let address = fixture.cluster.node(&fixture.first_primary).pg_address()?;
         let admin = connect(address, "postgres", "postgres").await?;
@@ -86,7 +95,9 @@ impl RolloutFixture {
                 .batch_execute(&format!("CREATE DATABASE {database} OWNER {OWNER}"))
                 .await?;
             let database_admin = connect(address, "postgres", database).await?;
-            database_admin.batch_execute("ALTER SCHEMA public OWNER TO app").await?;
+            database_admin
+                .batch_execute("ALTER SCHEMA public OWNER TO app")
+                .await?;
             connect(address, OWNER, database)
                 .await?
                 .batch_execute(SETUP)
@@ -126,11 +137,15 @@ impl RolloutFixture {
 
     /// Waits until the rollout is in `phase`, and returns its status.
     pub(super) async fn wait_for_phase(&self, phase: &str) -> Result<Value> {
-        wait_until(&format!("the rollout is {phase}"), 3 * RECOVERY_TIMEOUT, || async {
-            let status = self.status().await?;
-            ensure!(status["rollout"]["phase"] == phase, "{status}");
-            Ok(status)
-        })
+        wait_until(
+            &format!("the rollout is {phase}"),
+            3 * RECOVERY_TIMEOUT,
+            || async {
+                let status = self.status().await?;
+                ensure!(status["rollout"]["phase"] == phase, "{status}");
+                Ok(status)
+            },
+        )
         .await
     }
 
@@ -172,10 +187,10 @@ impl RolloutFixture {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rollout_survives_failovers_during_index_build_and_backfill()
--> Result<()> {
+async fn rollout_survives_failovers_during_index_build_and_backfill() -> Result<()> {
     let lab = Lab::new()?;
-    let mut rollout_fixture = RolloutFixture::start_for_failovers(&lab, "rollout", &["straight", "broken"], CHANGE).await?;
+    let mut rollout_fixture =
+        RolloutFixture::start_for_failovers(&lab, "rollout", &["straight", "broken"], CHANGE).await?;
     rollout_fixture.apply("straight", &[]).await?;
     let uninterrupted = rollout_fixture.wait_for_phase("done").await?;
     rollout_fixture.verify_change("straight").await?;
@@ -186,7 +201,9 @@ async fn rollout_survives_failovers_during_index_build_and_backfill()
     let old = connect(address, OWNER, "broken").await?;
     old.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM parts")
         .await?;
-    rollout_fixture.apply("broken", &["--detach", "--batch-ms", "100"]).await?;
+    rollout_fixture
+        .apply("broken", &["--detach", "--batch-ms", "100"])
+        .await?;
     let watcher = connect(address, OWNER, "broken").await?;
     wait_until("the index is being built", RECOVERY_TIMEOUT, || async {
         let invalid = value(&watcher, "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await?;
@@ -230,8 +247,7 @@ async fn rollout_survives_failovers_during_index_build_and_backfill()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rollout_yields_to_reader_and_supports_pause_abort_undo()
--> Result<()> {
+async fn rollout_yields_to_reader_and_supports_pause_abort_undo() -> Result<()> {
     let lab = Lab::new()?;
     let rollout_fixture = RolloutFixture::start(
         &lab,
@@ -243,19 +259,31 @@ async fn rollout_yields_to_reader_and_supports_pause_abort_undo()
     let reader = rollout_fixture.primary("app").await?;
     reader.batch_execute("BEGIN; SELECT count(*) FROM orders").await?;
     rollout_fixture.apply("app", &["--detach"]).await?;
-    wait_until("the rollout waits for the reader's lock", RECOVERY_TIMEOUT, || async {
-        let status = rollout_fixture.status().await?;
-        ensure!(status["live"]["doing"] == "waiting-for-lock", "{status}");
-        Ok(())
-    })
+    wait_until(
+        "the rollout waits for the reader's lock",
+        RECOVERY_TIMEOUT,
+        || async {
+            let status = rollout_fixture.status().await?;
+            ensure!(status["live"]["doing"] == "waiting-for-lock", "{status}");
+            Ok(())
+        },
+    )
     .await?;
     // Other sessions are not queued behind the rollout.
     let other = rollout_fixture.primary("app").await?;
     value(&other, "SET lock_timeout = 1; SELECT count(*) FROM orders").await?;
-    rollout_fixture.fixture.cluster.pgctl_ok(&["ddl", "pause"]).await?;
+    rollout_fixture
+        .fixture
+        .cluster
+        .pgctl_ok(&["ddl", "pause"])
+        .await?;
     rollout_fixture.wait_for_phase("paused").await?;
     reader.batch_execute("COMMIT").await?;
-    rollout_fixture.fixture.cluster.pgctl_ok(&["ddl", "resume"]).await?;
+    rollout_fixture
+        .fixture
+        .cluster
+        .pgctl_ok(&["ddl", "resume"])
+        .await?;
     // The customers are not unique, so the index build fails. The invalid index must be dropped.
     let failed = rollout_fixture.wait_for_phase("failed").await?;
     ensure!(
@@ -349,7 +377,10 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
     let rebuilt = client
         .batch_execute("REINDEX INDEX CONCURRENTLY orders_pkey")
         .await;
-    ensure!(rebuilt.is_err(), "the rebuild should be blocked by an old snapshot");
+    ensure!(
+        rebuilt.is_err(),
+        "the rebuild should be blocked by an old snapshot"
+    );
     let detached = client
         .batch_execute("ALTER TABLE parts DETACH PARTITION parts_2 CONCURRENTLY")
         .await;
@@ -409,7 +440,11 @@ async fn rollout_survives_repeated_agent_kills() -> Result<()> {
     )
     .await?;
     for database in ["straight", "broken"] {
-        let server = rollout_fixture.fixture.cluster.node(&rollout_fixture.fixture.first_primary).pg_address()?;
+        let server = rollout_fixture
+            .fixture
+            .cluster
+            .node(&rollout_fixture.fixture.first_primary)
+            .pg_address()?;
         let client = connect(server, OWNER, database).await?;
         client.batch_execute("DELETE FROM orders WHERE id > 1500").await?;
     }
@@ -419,7 +454,9 @@ async fn rollout_survives_repeated_agent_kills() -> Result<()> {
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let mut failpoint = "rollout-step-executed";
     cluster.node(&primary).arm_failpoint(failpoint)?;
-    rollout_fixture.apply("broken", &["--detach", "--batch-ms", "100"]).await?;
+    rollout_fixture
+        .apply("broken", &["--detach", "--batch-ms", "100"])
+        .await?;
     // Twice per step: before and after the step is recorded as done.
     for next in ["rollout-step-recorded", "rollout-step-executed"].repeat(3) {
         let node = rollout_fixture.fixture.cluster.node_mut(&primary);
@@ -431,7 +468,11 @@ async fn rollout_survives_repeated_agent_kills() -> Result<()> {
     let node = rollout_fixture.fixture.cluster.node_mut(&primary);
     node.wait_for_failpoint(failpoint).await?;
     // The last time, another node takes over.
-    rollout_fixture.fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    rollout_fixture
+        .fixture
+        .cluster
+        .wait_for_primary(RECOVERY_TIMEOUT)
+        .await?;
     rollout_fixture.fixture.cluster.start().await?;
     let interrupted = rollout_fixture.wait_for_phase("done").await?;
     rollout_fixture.verify_change("broken").await?;

@@ -1,9 +1,9 @@
 //! Runs the commands in `docs/upgrade.md` in order, as a user would.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
-    switch_writer, ensure_replaced, new_servers, two_versions, wait_for_phase, use_separate_wal_dirs, wal_dir_counts,
-    writable_server,
+    ensure_replaced, new_servers, switch_writer, two_versions, use_separate_wal_dirs, wait_for_phase,
+    wal_dir_counts, writable_server,
 };
 use anyhow::{Result, ensure};
 use lab::{Cluster, Lab, Mono, binaries, sql, verify, wait_until};
@@ -55,7 +55,10 @@ async fn documented_upgrade_commands_work() -> Result<()> {
     ensure_replaced(&fixture).await?;
     let wal = wal_dir_counts(&fixture.cluster)?;
     ensure!(wal == [2, 2], "of the old version and of the new one: {wal:?}");
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let last = writable_server(&fixture.cluster.pg_addresses()).await?;
     let verdict = verify(last, &fixture.writer.stop().await).await?;
     ensure!(verdict.is_clean(), "{verdict:?}");
@@ -74,7 +77,10 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     switch_writer(&mut fixture, &all).await?;
 
     run_commands(&mut fixture, RELEASED.into_iter(), "following").await?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let last = writable_server(&all).await?;
     ensure!(new_addresses.contains(&last), "clients are at {last}");
     let list = ["--endpoint", &new_agent_endpoint(&fixture), "list"];
@@ -84,7 +90,10 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
         Ok(())
     })
     .await?;
-    ensure!(writable_server(&old_servers).await? == last, "the old ports are not forwarded");
+    ensure!(
+        writable_server(&old_servers).await? == last,
+        "the old ports are not forwarded"
+    );
     let history = fixture.writer.stop().await;
     let verdict = verify(last, &history).await?;
     ensure!(
@@ -100,19 +109,30 @@ async fn documented_pg_upgrade_commands_work() -> Result<()> {
     let lab = Lab::with_hosts()?;
     let mut fixture = start_old_cluster(&lab, "stopped").await?;
     let old_servers = fixture.cluster.pg_addresses();
-    switch_writer(&mut fixture, &[old_servers.clone(), new_servers(&old_servers)].concat()).await?;
+    switch_writer(
+        &mut fixture,
+        &[old_servers.clone(), new_servers(&old_servers)].concat(),
+    )
+    .await?;
 
     run_commands(&mut fixture, pg_upgrade_method, "ready").await?;
     // The last command was the rollback.
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     writable_server(&old_servers).await?;
-    wait_until("nothing is left of the new version's WAL", RECOVERY_TIMEOUT, || async {
-        let mut wal = wal_dir_counts(&fixture.cluster)?;
-        wal.sort_unstable();
-        // One node's files were shared with the new version, so its data is set aside and it is reinitialized.
-        ensure!(wal == [1, 2], "{wal:?}");
-        Ok(())
-    })
+    wait_until(
+        "nothing is left of the new version's WAL",
+        RECOVERY_TIMEOUT,
+        || async {
+            let mut wal = wal_dir_counts(&fixture.cluster)?;
+            wal.sort_unstable();
+            // One node's files were shared with the new version, so its data is set aside and it is reinitialized.
+            ensure!(wal == [1, 2], "{wal:?}");
+            Ok(())
+        },
+    )
     .await
 }
 
@@ -130,7 +150,11 @@ async fn start_old_cluster(lab: &Lab, name: &str) -> Result<Fixture> {
 }
 
 /// Runs each command and waits for its documented effect. `ready` is the phase in which a cutover is possible.
-async fn run_commands(fixture: &mut Fixture, lines: impl Iterator<Item = &'static str>, ready: &str) -> Result<()> {
+async fn run_commands(
+    fixture: &mut Fixture,
+    lines: impl Iterator<Item = &'static str>,
+    ready: &str,
+) -> Result<()> {
     let (_, new) = &two_versions()?;
     let (to, bin_dir) = (
         binaries::major_version(new).to_string(),
@@ -139,7 +163,9 @@ async fn run_commands(fixture: &mut Fixture, lines: impl Iterator<Item = &'stati
     let mut command_count = 0;
     for line in lines {
         command_count += 1;
-        let args = line.replace("18", &to).replace("10.0.0.1:7433", &new_agent_endpoint(fixture));
+        let args = line
+            .replace("18", &to)
+            .replace("10.0.0.1:7433", &new_agent_endpoint(fixture));
         let mut args: Vec<&str> = args.split(' ').collect();
         let program = args.remove(0);
         eprintln!("{line}");
@@ -201,7 +227,10 @@ async fn restart(fixture: &mut Fixture) -> Result<()> {
             agent.wait().await?;
         }
         fixture.cluster.node_mut(&name).start().await?;
-        fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+        fixture
+            .writer
+            .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+            .await?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Tests scheduled backups and restore drills, including that a job runs exactly once when its node dies.
 
-use crate::archive::{wait_until_archived, newest_segment, create_repository_dir};
+use crate::archive::{create_repository_dir, newest_segment, wait_until_archived};
 use crate::cli_helpers::events;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, start_with_goods};
 use anyhow::{Context, Result, ensure};
@@ -138,11 +138,17 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
         Ok(())
     })
     .await?;
-    ensure!(events(&cluster, "drill-complete").await?.len() == 1, "expected one drill-complete event");
+    ensure!(
+        events(&cluster, "drill-complete").await?.len() == 1,
+        "expected one drill-complete event"
+    );
     let stored_results = std::process::Command::new("find")
         .args([repository.as_os_str(), "-path".as_ref(), "*/drills/*".as_ref()])
         .output()?;
-    ensure!(!stored_results.stdout.is_empty(), "the drill's result is not stored");
+    ensure!(
+        !stored_results.stdout.is_empty(),
+        "the drill's result is not stored"
+    );
     let config = cluster
         .node(&node)
         .host()
@@ -189,8 +195,7 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scheduled_drills_alternate_repositories_and_cover_older_backups()
--> Result<()> {
+async fn scheduled_drills_alternate_repositories_and_cover_older_backups() -> Result<()> {
     let lab = Lab::new()?;
     let far = lab.dir().join("far");
     fs::create_dir(&far)?;

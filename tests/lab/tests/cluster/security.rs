@@ -1,7 +1,7 @@
 //! Tests authentication and authorization on the agents' port, and enabling them on a running cluster.
 
 use crate::access::check_role_permissions;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, new_secret, security, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -39,11 +39,15 @@ async fn grant_credential(cluster: &Cluster, role: &str) -> Result<PathBuf> {
 
 /// Waits until `pgctl status` does or does not warn about open ports. It relies on agent reports, which can be stale.
 async fn wait_for_open_ports_warning(cluster: &Cluster, expected: bool) -> Result<()> {
-    wait_until("the status shows the expected open ports", RECOVERY_TIMEOUT, || async {
-        let status = cluster.pgctl_ok(&["status"]).await?;
-        ensure!(status.contains("open ports") == expected, "{status}");
-        Ok(())
-    })
+    wait_until(
+        "the status shows the expected open ports",
+        RECOVERY_TIMEOUT,
+        || async {
+            let status = cluster.pgctl_ok(&["status"]).await?;
+            ensure!(status.contains("open ports") == expected, "{status}");
+            Ok(())
+        },
+    )
     .await
 }
 
@@ -144,7 +148,10 @@ async fn check_server_certificates(cluster: &Cluster) -> Result<()> {
     let refused = cluster
         .pgctl(&["doctor", dsn.trim(), "--threshold", "danger"])
         .await?;
-    ensure!(!refused.status.success(), "pgctl accepted an untrusted certificate");
+    ensure!(
+        !refused.status.success(),
+        "pgctl accepted an untrusted certificate"
+    );
     Ok(())
 }
 
@@ -154,7 +161,10 @@ async fn check_invitation(cluster: &mut Cluster) -> Result<()> {
     std::fs::write(&invitation, cluster.pgctl_ok(&["access", "invite", "n4"]).await?)?;
     let path = invitation.to_str().context("a path")?;
     let (code, output) = pgctl_as(cluster, Some(&invitation), &["list"]).await?;
-    ensure!(code == 1 && output.contains("requires role \"viewer\""), "{output}");
+    ensure!(
+        code == 1 && output.contains("requires role \"viewer\""),
+        "{output}"
+    );
     let secret = std::fs::read_to_string(cluster.secret.as_ref().context("it is closed")?)?;
     let fetched = cluster.pgctl_ok(&["secret", "fetch", path]).await?;
     ensure!(fetched.trim() == secret.trim(), "it is another one");

@@ -1,7 +1,7 @@
 //! Tests changing cluster settings under load.
 
-use crate::cli_helpers::{epoch, json, expect_failure};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::cli_helpers::{epoch, expect_failure, json};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, verify, wait_until};
 
@@ -69,20 +69,24 @@ async fn async_failover_stays_within_loss_bound() -> Result<()> {
         .cluster
         .pgctl_ok(&["config", "set", "sync_mode=async", "failover_pause_ms=0"])
         .await?;
-    wait_until("commits no longer wait for standbys", RECOVERY_TIMEOUT, || async {
-        let status = json(&fixture.cluster, &["status"]).await?;
-        ensure!(
-            status["sync"]["required"] == 0 && status["sync"]["changing"] == false,
-            "{status}"
-        );
-        let names = fixture
-            .cluster
-            .node(&fixture.first_primary)
-            .sql("SHOW synchronous_standby_names")
-            .await?;
-        ensure!(names == [[Some(String::new())]], "{names:?}");
-        Ok(())
-    })
+    wait_until(
+        "commits no longer wait for standbys",
+        RECOVERY_TIMEOUT,
+        || async {
+            let status = json(&fixture.cluster, &["status"]).await?;
+            ensure!(
+                status["sync"]["required"] == 0 && status["sync"]["changing"] == false,
+                "{status}"
+            );
+            let names = fixture
+                .cluster
+                .node(&fixture.first_primary)
+                .sql("SHOW synchronous_standby_names")
+                .await?;
+            ensure!(names == [[Some(String::new())]], "{names:?}");
+            Ok(())
+        },
+    )
     .await?;
     fixture.writer.wait_for_acks(100, DEADLINE).await?;
     let first = fixture.first_primary.clone();
@@ -153,7 +157,10 @@ async fn raft_takes_its_timeouts_from_the_cluster_settings() -> Result<()> {
             })
             .await?;
         }
-        assert_eq!(fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?, fixture.first_primary);
+        assert_eq!(
+            fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?,
+            fixture.first_primary
+        );
     }
     fixture.cluster.node_mut(&fixture.first_primary).power_off()?;
     fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;

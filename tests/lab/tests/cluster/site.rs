@@ -1,7 +1,7 @@
 //! Tests standby clusters: following a source cluster, taking over without a rewind or a copy, and reversing the roles.
 
-use crate::plain::PlainServer;
 use crate::fixture::RECOVERY_TIMEOUT;
+use crate::plain::PlainServer;
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -59,7 +59,11 @@ async fn wait_until_all_follow(cluster: &Cluster, expected: &str) -> Result<()> 
     for node in cluster.data_nodes().filter(|node| node.host().is_on()) {
         let caught_up = wait_until("the second site has every row", RECOVERY_TIMEOUT, || async {
             let found = sql::value(node.pg_address()?, ROWS).await?;
-            ensure!(found == expected, "{}: {found} instead of {expected}", node.name());
+            ensure!(
+                found == expected,
+                "{}: {found} instead of {expected}",
+                node.name()
+            );
             ensure!(sql::value(node.pg_address()?, "SELECT pg_is_in_recovery()").await? == "t");
             Ok(())
         });
@@ -120,7 +124,10 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     );
 
     // If the node that streams from the source dies, the other one takes over streaming.
-    let lead = site_status(&west).await?["lead"].as_str().unwrap_or_default().to_owned();
+    let lead = site_status(&west).await?["lead"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
     west.node_mut(&lead).power_off()?;
     sql::query(first, "INSERT INTO goods VALUES (1001)").await?;
     wait_until_all_follow(&west, "1001 501501").await?;
@@ -157,10 +164,14 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     for name in ["n1", "n2", "w1"] {
         east.node_mut(name).power_off()?;
     }
-    let disconnected = wait_until("the standby cluster has lost its stream", RECOVERY_TIMEOUT, || async {
-        ensure!(site_status(&west).await?["streams"] == false);
-        Ok(())
-    });
+    let disconnected = wait_until(
+        "the standby cluster has lost its stream",
+        RECOVERY_TIMEOUT,
+        || async {
+            ensure!(site_status(&west).await?["streams"] == false);
+            Ok(())
+        },
+    );
     disconnected.await?;
     pgctl_with_timeout(&west, &["site", "promote", "--yes"]).await?;
     let primary = west.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -172,7 +183,11 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     sql::query(west_primary, GRANT_REWIND_PRIVILEGES).await?;
     east.start().await?;
     let east_primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    sql::query(east.node(&east_primary).pg_address()?, "INSERT INTO goods VALUES (-1)").await?;
+    sql::query(
+        east.node(&east_primary).pg_address()?,
+        "INSERT INTO goods VALUES (-1)",
+    )
+    .await?;
     pgctl_with_timeout(&east, &["site", "follow", &from_west, "--yes"]).await?;
     wait_until_all_follow(&east, "1005 505515").await?;
     let events = east.pgctl_ok(&["events"]).await?;
@@ -250,8 +265,11 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
         .to_string();
     let into = node.data_dir()?.display().to_string();
     let restore = ["restore", "--config", &config, "--into", &into];
-    node.host()
-        .output(&lab::OsUser::current()?, &lab::binaries::pgctl_binary("pgctl")?, &restore)?;
+    node.host().output(
+        &lab::OsUser::current()?,
+        &lab::binaries::pgctl_binary("pgctl")?,
+        &restore,
+    )?;
     west.start().await?;
     wait_until_all_follow(&west, "1001 501501").await?;
     ensure!(

@@ -1,7 +1,7 @@
 //! Tests that two clusters with the same data never both accept writes, and that a promotion requires every commit.
 
+use crate::fixture::{RECOVERY_TIMEOUT, expect_error_id, start_with_goods, wait_for_value};
 use crate::plain::PlainServer;
-use crate::fixture::{RECOVERY_TIMEOUT, expect_error_id, wait_for_value, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! Tests a machine that is frozen externally, and a disk that is slow but working.
 
-use crate::disks::{run_on_host, mount_ext4};
 use crate::cli_helpers::epoch;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
+use crate::disks::{mount_ext4, run_on_host};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, Node, Target, Writer, WriterOptions, wait_until};
 use nix::sys::signal::Signal;
@@ -36,7 +36,10 @@ async fn frozen_machine_acknowledges_no_lost_write_after_thaw() -> Result<()> {
         anyhow::bail!("none is")
     })
     .await?;
-    fixture.writer.wait_for_ack_after(frozen, RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(frozen, RECOVERY_TIMEOUT)
+        .await?;
     fixture.cluster.node(&first).host().thaw()?;
     let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure!(second != first, "the frozen machine is still the primary");
@@ -102,7 +105,10 @@ async fn slow_disk_is_measured_and_causes_no_failover() -> Result<()> {
         return Ok(());
     }
     let fixture = Fixture::from_cluster(cluster).await?;
-    ensure!(fixture.first_primary == "n1", "the first node creates the database");
+    ensure!(
+        fixture.first_primary == "n1",
+        "the first node creates the database"
+    );
     let before = epoch(&fixture.cluster).await?;
     let node = fixture.cluster.node("n1");
     let slow = SlowDisk::start(node, &disk)?;

@@ -1,7 +1,7 @@
 //! Tests faults of a single server or agent.
 
 use crate::cli_helpers::epoch;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{DEADLINE, Lab, wait_until};
 use nix::sys::signal::Signal;
@@ -14,7 +14,10 @@ async fn standby_crashes_do_not_affect_primary() -> Result<()> {
     let standby = fixture.standbys[0].clone();
     let postmaster = |fixture: &Fixture| fixture.cluster.node(&standby).postmaster_pid();
     let old = postmaster(&fixture).context("a running standby")?;
-    fixture.cluster.node(&standby).signal_postmaster(Signal::SIGKILL)?;
+    fixture
+        .cluster
+        .node(&standby)
+        .signal_postmaster(Signal::SIGKILL)?;
     wait_until("the server runs again", RECOVERY_TIMEOUT, || async {
         let new = postmaster(&fixture).context("no server")?;
         ensure!(new != old, "it is still the old one");

@@ -2,7 +2,7 @@
 //! primary changed.
 
 use crate::archive::create_repository_dir;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, wait_for_value};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, sql, wait_until};
 use std::fs;
@@ -141,7 +141,10 @@ async fn with_inconsistent_standby(lab: &Lab) -> Result<(Fixture, String)> {
     cluster.pgctl_ok(&["unfence", &name]).await?;
     wait_until("explain names the remedy", RECOVERY_TIMEOUT, || async {
         let explanation = cluster.pgctl_ok(&["explain", "--shut"]).await?;
-        ensure!(explanation.contains(&format!("pgctl reinit {name}")), "{explanation}");
+        ensure!(
+            explanation.contains(&format!("pgctl reinit {name}")),
+            "{explanation}"
+        );
         Ok(())
     })
     .await?;

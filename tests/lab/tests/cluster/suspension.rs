@@ -1,8 +1,8 @@
 //! Tests suspension: an expired lease freezes the primary, which resumes with its sessions unless another node has
 //! taken over.
 
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::partition::lab_with_network;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Backend, Haproxy, Node, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -48,7 +48,10 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
         return Ok(());
     };
     let fixture = Fixture::start(&lab, "outage", |cluster| cluster.timing("default")).await?;
-    let (primary, before) = (fixture.cluster.node(&fixture.first_primary), history(&fixture).await?);
+    let (primary, before) = (
+        fixture.cluster.node(&fixture.first_primary),
+        history(&fixture).await?,
+    );
     let session = open_transaction(primary).await?;
     let backend = Backend {
         name: fixture.first_primary.clone(),

@@ -1,6 +1,6 @@
 //! Tests switchovers, including scheduled and impossible ones, and pausing the cluster.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Result, ensure};
 use lab::{Lab, wait_until};
 use std::process::Command;
@@ -43,11 +43,15 @@ async fn check_scheduled_switchover(fixture: &Fixture) -> Result<()> {
     fixture.cluster.pgctl_ok(&at).await?;
     let status = fixture.cluster.pgctl_ok(&["status"]).await?;
     ensure!(status.contains("switchover to the best candidate"), "{status}");
-    wait_until("the planned switchover has happened", RECOVERY_TIMEOUT, || async {
-        let now = fixture.cluster.primary().await?;
-        ensure!(now != before, "{now} is still the primary");
-        Ok(())
-    })
+    wait_until(
+        "the planned switchover has happened",
+        RECOVERY_TIMEOUT,
+        || async {
+            let now = fixture.cluster.primary().await?;
+            ensure!(now != before, "{now} is still the primary");
+            Ok(())
+        },
+    )
     .await?;
     let status = fixture.cluster.pgctl_ok(&["status"]).await?;
     ensure!(!status.contains("the best candidate"), "{status}");

@@ -1,7 +1,7 @@
 //! Tests tablespaces that are on a separate file system, at the same path on every machine: backup, restore to another
 //! location, drills, in-place restore and reinitialization.
 
-use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::disks::run_on_host;
 use crate::fixture::RECOVERY_TIMEOUT;
 use anyhow::{Context, Result, ensure};
@@ -57,16 +57,20 @@ impl TablespaceFixture {
             tablespace_dir,
         };
         fixture.json(&["backup", "create"]).await?;
-        fixture.sql(&format!(
-            "CREATE TABLESPACE fast LOCATION '{}'",
-            fixture.tablespace_dir.display()
-        ))
-        .await?;
-        fixture.sql("CREATE TABLE goods (id int, t text) TABLESPACE fast")
+        fixture
+            .sql(&format!(
+                "CREATE TABLESPACE fast LOCATION '{}'",
+                fixture.tablespace_dir.display()
+            ))
             .await?;
-        fixture.sql("INSERT INTO goods SELECT g, md5(g::text) FROM generate_series(1, 20000) g")
+        fixture
+            .sql("CREATE TABLE goods (id int, t text) TABLESPACE fast")
             .await?;
-        fixture.sql("CREATE TABLE plain AS SELECT g AS id FROM generate_series(1, 100) g")
+        fixture
+            .sql("INSERT INTO goods SELECT g, md5(g::text) FROM generate_series(1, 20000) g")
+            .await?;
+        fixture
+            .sql("CREATE TABLE plain AS SELECT g AS id FROM generate_series(1, 100) g")
             .await?;
         Ok(Some(fixture))
     }
@@ -139,7 +143,8 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         "{output}"
     );
     let full = fixture.json(&["backup", "create"]).await?;
-    fixture.sql("UPDATE goods SET t = 'changed' WHERE id % 100 = 0")
+    fixture
+        .sql("UPDATE goods SET t = 'changed' WHERE id % 100 = 0")
         .await?;
     let last = fixture.json(&["backup", "create", "--incremental"]).await?;
     ensure!(
@@ -183,7 +188,11 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
     let other = restore_host.into.with_file_name("other");
     let map = format!("{}={}", fixture.tablespace_dir.display(), other.display());
-    let in_data = format!("{}={}", fixture.tablespace_dir.display(), restore_host.into.join("x").display());
+    let in_data = format!(
+        "{}={}",
+        fixture.tablespace_dir.display(),
+        restore_host.into.join("x").display()
+    );
     let (id, last) = (
         full["id"].as_str().unwrap_or_default(),
         last["id"].as_str().unwrap_or_default(),
@@ -235,7 +244,10 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     })
     .await?;
     fs::remove_dir(&foreign_dir)?;
-    restore_host.start().await.with_context(|| restore_host.log_tail())?;
+    restore_host
+        .start()
+        .await
+        .with_context(|| restore_host.log_tail())?;
     let same = wait_until("the restored server has every row", DEADLINE, || async {
         let restored = sql::value(restore_host.address, CONTENT).await?;
         ensure!(restored == content, "{restored} instead of {content}");
@@ -283,9 +295,13 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
         .with_context(|| fixture.logs())?;
     fixture.wait_until_all_nodes_have(&later).await?;
     let entries = fixture.listing(&node)?;
-    ensure!(entries.len() == 1 && !entries[0].contains(".before"), "{entries:?}");
+    ensure!(
+        entries.len() == 1 && !entries[0].contains(".before"),
+        "{entries:?}"
+    );
 
-    fixture.json(&[&["restore", "--in-place"], &target[..]].concat())
+    fixture
+        .json(&[&["restore", "--in-place"], &target[..]].concat())
         .await?;
     fixture.json(&["restore", "--commit", "--yes"]).await?;
     fixture.primary = fixture
@@ -305,7 +321,8 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
         "it was mounted before"
     );
     fixture.cluster.node_mut(lost).start().await?;
-    fixture.cluster
+    fixture
+        .cluster
         .wait_all_in_sync(RECOVERY_TIMEOUT)
         .await
         .with_context(|| fixture.logs())?;
@@ -314,7 +331,10 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
     fixture.wait_until_all_nodes_have(&newest).await?;
     // A backup from before the restore is unusable, so the node's first attempt may have been set aside.
     let entries = fixture.listing(lost)?;
-    let in_use: Vec<&String> = entries.iter().filter(|name| !name.contains(".diverged-")).collect();
+    let in_use: Vec<&String> = entries
+        .iter()
+        .filter(|name| !name.contains(".diverged-"))
+        .collect();
     ensure!(in_use.len() == 1 && in_use[0].starts_with("PG_"), "{entries:?}");
     Ok(())
 }

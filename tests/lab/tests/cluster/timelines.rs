@@ -1,7 +1,7 @@
 //! Tests that stock PostgreSQL follows every promotion when it restores from an archive that the operator manages.
 
-use crate::plain::PlainServer;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
+use crate::plain::PlainServer;
 use crate::site_safety::{conninfo, two_sites};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, binaries, sql};

@@ -1,7 +1,7 @@
 //! Tests two repositories: both receive everything, one can be repaired from the other, and either suffices for a
 //! restore.
 
-use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::fixture::start_with_goods;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, sql, wait_until};
@@ -51,7 +51,10 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
     wait_until_archived(&cluster, &primary).await?;
     for pattern in ["/wal/", "/parts/", "/backup"] {
         wait_until("both have the same", DEADLINE, || async {
-            let (main_objects, second_objects) = (objects(&main_repository, pattern)?, objects(&second_repository, pattern)?);
+            let (main_objects, second_objects) = (
+                objects(&main_repository, pattern)?,
+                objects(&second_repository, pattern)?,
+            );
             ensure!(
                 main_objects == second_objects && !main_objects.is_empty(),
                 "{pattern}: {main_objects:?} here, {second_objects:?} there"
@@ -103,7 +106,11 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
     restore_host.restore(&["--repository", "far"])?;
     restore_host.start().await?;
     let same = wait_until("every row is back", DEADLINE, || async {
-        let found = sql::value(restore_host.address, "SELECT count(*) || ' ' || sum(id) FROM goods").await?;
+        let found = sql::value(
+            restore_host.address,
+            "SELECT count(*) || ' ' || sum(id) FROM goods",
+        )
+        .await?;
         ensure!(found == "2000 2001000", "{found}");
         Ok(())
     })

@@ -1,8 +1,9 @@
 //! Tests failovers during a major upgrade.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
-    upgradable_cluster, switch_writer, switch_clusters, logs, new_servers, start_upgrade, two_versions, wait_for_phase, writable_server,
+    logs, new_servers, start_upgrade, switch_clusters, switch_writer, two_versions, upgradable_cluster,
+    wait_for_phase, writable_server,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, Mono, sql, verify, wait_until};
@@ -21,7 +22,11 @@ async fn upgrade_survives_failovers_during_copy_and_after_cutover() -> Result<()
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
     let all = [old_servers.clone(), new_addresses.clone()].concat();
-    sql::query(fixture.cluster.node(&fixture.first_primary).pg_address()?, LARGE_TABLE).await?;
+    sql::query(
+        fixture.cluster.node(&fixture.first_primary).pg_address()?,
+        LARGE_TABLE,
+    )
+    .await?;
     switch_writer(&mut fixture, &all).await?;
 
     start_upgrade(&fixture, new, &[]).await?;
@@ -35,17 +40,28 @@ async fn upgrade_survives_failovers_during_copy_and_after_cutover() -> Result<()
     // Fail over immediately. The standby must have the reverse replication slot before the cutover.
     let failed_node = node_of(&fixture, serving)?;
     fixture.cluster.node_mut(&failed_node).power_off()?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
-    let next = wait_until("the new cluster has another primary", RECOVERY_TIMEOUT, || async {
-        writable_server(&all).await
-    })
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
+    let next = wait_until(
+        "the new cluster has another primary",
+        RECOVERY_TIMEOUT,
+        || async { writable_server(&all).await },
+    )
     .await?;
-    ensure!(new_addresses.contains(&next) && next != serving, "clients are at {next}");
+    ensure!(
+        new_addresses.contains(&next) && next != serving,
+        "clients are at {next}"
+    );
     fixture.cluster.node_mut(&failed_node).start().await?;
 
     let rollback = switch_clusters(&fixture, "rollback", "following").await;
     rollback.with_context(|| logs(&fixture))?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let last = writable_server(&all).await?;
     ensure!(old_servers.contains(&last), "clients are still at {last}");
     let history = fixture.writer.stop().await;
@@ -58,8 +74,7 @@ async fn upgrade_survives_failovers_during_copy_and_after_cutover() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pg_upgrade_survives_failovers_before_cutover()
--> Result<()> {
+async fn pg_upgrade_survives_failovers_before_cutover() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let mut fixture = Fixture::start(&lab, "early", |cluster| {
@@ -80,7 +95,10 @@ async fn pg_upgrade_survives_failovers_before_cutover()
     wait_for_phase(&fixture, "ready").await?;
 
     switch_clusters(&fixture, "cutover", "switched").await?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let serving = writable_server(&new_addresses).await?;
     let history = fixture.writer.stop().await;
     let verdict = verify(serving, &history).await?;

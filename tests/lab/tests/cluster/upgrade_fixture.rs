@@ -1,6 +1,6 @@
 //! Shared helpers for the major upgrade tests.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{
     Cluster, ClusterBuilder, History, Lab, Node, Target, Writer, WriterOptions, binaries, sql, wait_until,
@@ -28,7 +28,11 @@ pub async fn start_upgrade(fixture: &Fixture, new: &Path, method_args: &[&str]) 
         new.display().to_string(),
     );
     let args = ["upgrade", "start", "--yes", "--to", &to, "--bin-dir", &bin_dir];
-    fixture.cluster.pgctl_ok(&[&args, method_args].concat()).await.map(drop)
+    fixture
+        .cluster
+        .pgctl_ok(&[&args, method_args].concat())
+        .await
+        .map(drop)
 }
 
 /// Replaces the fixture's writer with one that connects to `servers`, and returns the old writer's history.
@@ -106,9 +110,7 @@ pub fn use_separate_wal_dirs(lab: &Lab, cluster: &mut Cluster) -> Result<()> {
 /// Returns, for each data node, how many data directories keep their WAL in its separate WAL directory.
 pub fn wal_dir_counts(cluster: &Cluster) -> Result<Vec<usize>> {
     let dirs = cluster.data_nodes().map(|node| node.host().dir().join("wal"));
-    dirs
-        .map(|dir| Ok(std::fs::read_dir(dir)?.count()))
-        .collect()
+    dirs.map(|dir| Ok(std::fs::read_dir(dir)?.count())).collect()
 }
 
 /// Returns the addresses of the new cluster's servers, given those of the old one.
@@ -152,7 +154,10 @@ pub fn bin_dir_with_wrapper(dir: &Path, real: &Path, name: &str, extra_script: &
         }
     }
     let wrapper = wrapper_dir.join(name);
-    let script = format!("#!/bin/sh\n{}/{name} \"$@\" || exit\n{extra_script}\n", real.display());
+    let script = format!(
+        "#!/bin/sh\n{}/{name} \"$@\" || exit\n{extra_script}\n",
+        real.display()
+    );
     std::fs::write(&wrapper, script)?;
     std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755))?;
     Ok(wrapper_dir)

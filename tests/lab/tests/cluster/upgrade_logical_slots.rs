@@ -1,7 +1,9 @@
 //! Tests a major upgrade with a logical replication consumer that only polls its slot occasionally.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
-use crate::upgrade_fixture::{switch_clusters, new_servers, start_upgrade, upgrade_status, two_versions, wait_for_phase};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
+use crate::upgrade_fixture::{
+    new_servers, start_upgrade, switch_clusters, two_versions, upgrade_status, wait_for_phase,
+};
 use anyhow::{Result, ensure};
 use lab::{Lab, sql, wait_until};
 use std::collections::BTreeSet;
@@ -48,14 +50,18 @@ async fn disconnected_consumer_misses_no_change() -> Result<()> {
     let create_slot = "SELECT pg_create_logical_replication_slot('polled', 'test_decoding')";
     sql::query(old, create_slot).await?;
     write(old, "first").await?;
-    wait_until("the lagging slot blocks the cutover", RECOVERY_TIMEOUT, || async {
-        let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
-        let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
-        let has_hint =
-            stderr.contains("could not start the cutover") && stderr.contains("pg_drop_replication_slot('polled')");
-        ensure!(has_hint && !refused.status.success(), "{stderr}");
-        Ok(())
-    })
+    wait_until(
+        "the lagging slot blocks the cutover",
+        RECOVERY_TIMEOUT,
+        || async {
+            let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
+            let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+            let has_hint = stderr.contains("could not start the cutover")
+                && stderr.contains("pg_drop_replication_slot('polled')");
+            ensure!(has_hint && !refused.status.success(), "{stderr}");
+            Ok(())
+        },
+    )
     .await?;
 
     // From now on the consumer polls regularly, and retries after a disconnect.
@@ -78,11 +84,15 @@ async fn disconnected_consumer_misses_no_change() -> Result<()> {
     write(new_server, "second").await?;
     // The consumer never connects to the new cluster. A rollback must work anyway.
     switch_clusters(&fixture, "rollback", "following").await?;
-    wait_until("the consumer reads the new cluster's changes", RECOVERY_TIMEOUT, || async {
-        let seen = read(old).await?;
-        ensure!(seen.contains("second"), "{seen:?}");
-        Ok(())
-    })
+    wait_until(
+        "the consumer reads the new cluster's changes",
+        RECOVERY_TIMEOUT,
+        || async {
+            let seen = read(old).await?;
+            ensure!(seen.contains("second"), "{seen:?}");
+            Ok(())
+        },
+    )
     .await?;
     let note = upgrade_status(&fixture).await?["upgrade"]["note"].to_string();
     ensure!(note.contains("resume at their previous positions"), "{note}");

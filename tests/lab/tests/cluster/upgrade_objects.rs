@@ -1,11 +1,11 @@
 //! Tests that a major upgrade migrates or reports every object that is not a table row. The clusters are compared with
 //! `pg_dumpall`.
 
-use crate::archive::{incarnations, create_repository_dir};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, wait_for_value};
+use crate::archive::{create_repository_dir, incarnations};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
 use crate::upgrade_fixture::{
-    upgradable_cluster, ensure_replaced, switch_clusters, query_via_socket, logs, new_servers, start_upgrade, upgrade_status, two_versions,
-    wait_for_phase, writable_server,
+    ensure_replaced, logs, new_servers, query_via_socket, start_upgrade, switch_clusters, two_versions,
+    upgradable_cluster, upgrade_status, wait_for_phase, writable_server,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, Mono, sql, verify, wait_until};
@@ -116,7 +116,10 @@ fn ensure_same_dump(before: &BTreeSet<String>, after: &BTreeSet<String>) -> Resu
     let truncated = |lines: std::collections::btree_set::Difference<'_, String>| -> Vec<String> {
         lines.map(|line| line.chars().take(200).collect()).collect()
     };
-    let (lost, added) = (truncated(before.difference(after)), truncated(after.difference(before)));
+    let (lost, added) = (
+        truncated(before.difference(after)),
+        truncated(after.difference(before)),
+    );
     ensure!(
         before.len() > 30 && before == after,
         "lost: {lost:#?}\nadded: {added:#?}"
@@ -299,7 +302,9 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     );
     sql::query(primary, "DROP VIEW writes").await?;
     fixture.cluster.pgctl_ok(&rehearse).await?;
-    let refused = start_upgrade(&fixture, new, &["--preview-role", "postgres"]).await.err();
+    let refused = start_upgrade(&fixture, new, &["--preview-role", "postgres"])
+        .await
+        .err();
     ensure!(format!("{refused:?}").contains("is privileged"), "{refused:?}");
     start_upgrade(&fixture, new, &["--preview-role", "tester"]).await?;
     wait_for_phase(&fixture, "following").await?;
@@ -341,7 +346,12 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
             let status = upgrade_status(&fixture).await?;
             let error = status["upgrade"]["error"].as_str().context("an error field")?;
             ensure!(error.contains("\"public.a\"") == (failing == 1), "{status}");
-            let metrics = fixture.cluster.node(&fixture.first_primary).http("/metrics").await?.body;
+            let metrics = fixture
+                .cluster
+                .node(&fixture.first_primary)
+                .http("/metrics")
+                .await?
+                .body;
             let mut lines = metrics
                 .lines()
                 .filter(|line| line.starts_with("pgctl_upgrade_replication_failing{"));
@@ -396,7 +406,10 @@ async fn a_cluster_converted_by_pg_upgrade_replaces_the_old_one() -> Result<()> 
         .pgctl_ok(&["config", "set", "postgres.work_mem=77MB"])
         .await?;
     switch_clusters(&fixture, "cutover", "switched").await?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     fixture
         .cluster
         .pgctl_ok(&["upgrade", "finish", "--yes"])

@@ -1,10 +1,10 @@
 //! Tests that PgBouncer's clients see only a delay during a major upgrade.
 
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::integrations::PooledClients;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
-use crate::upgrade_fixture::{switch_clusters, start_upgrade, two_versions, wait_for_phase};
+use crate::upgrade_fixture::{start_upgrade, switch_clusters, two_versions, wait_for_phase};
 use anyhow::{Result, ensure};
-use lab::{Cluster, ProxyChain, Lab, binaries, sql, wait_until};
+use lab::{Cluster, Lab, ProxyChain, binaries, sql, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_pooler_see_no_error_in_an_upgrade() -> Result<()> {
@@ -23,7 +23,11 @@ async fn clients_of_a_pooler_wait_for_pg_upgrade() -> Result<()> {
 
 /// Starts an upgrade with the options `method_args`, waits for the phase `ready`, and then runs each cutover or rollback in
 /// `steps`.
-async fn upgrade_with_pooled_clients(method_args: &[&str], ready: &str, steps: &[(&str, &str)]) -> Result<()> {
+async fn upgrade_with_pooled_clients(
+    method_args: &[&str],
+    ready: &str,
+    steps: &[(&str, &str)],
+) -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let host = lab.host("pooler")?;

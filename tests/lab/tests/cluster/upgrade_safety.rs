@@ -1,8 +1,9 @@
 //! Tests that clients switch only to a cluster that has every acknowledged row and the same database settings.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, expect_error_id, wait_for_value};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, expect_error_id, wait_for_value};
 use crate::upgrade_fixture::{
-    upgradable_cluster, query_via_socket, new_servers, start_upgrade, two_versions, wait_for_phase, writable_server,
+    new_servers, query_via_socket, start_upgrade, two_versions, upgradable_cluster, wait_for_phase,
+    writable_server,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Node, processes, sql, wait_until};
@@ -56,7 +57,8 @@ async fn subscriber_loses_rows(
         RECOVERY_TIMEOUT,
         || async {
             ensure!(
-                sql::value(publisher, &confirmed).await? == "t" || query_via_socket(lab, node, port, blocked)? == "1"
+                sql::value(publisher, &confirmed).await? == "t"
+                    || query_via_socket(lab, node, port, blocked)? == "1"
             );
             Ok(())
         },
@@ -83,19 +85,23 @@ async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Fi
     start_upgrade(&fixture, new, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
     let agent = new_servers(&[fixture.cluster.node("n1").peer_address()])[0].to_string();
-    wait_until("the new cluster's standby is synchronous", RECOVERY_TIMEOUT, || async {
-        let status: serde_json::Value = serde_json::from_str(
-            &fixture
-                .cluster
-                .pgctl_ok(&["status", "-o", "json", "--endpoint", &agent])
-                .await?,
-        )?;
-        ensure!(
-            status["sync"]["required"] == 1 && status["sync"]["changing"] == false,
-            "{status}"
-        );
-        Ok(())
-    })
+    wait_until(
+        "the new cluster's standby is synchronous",
+        RECOVERY_TIMEOUT,
+        || async {
+            let status: serde_json::Value = serde_json::from_str(
+                &fixture
+                    .cluster
+                    .pgctl_ok(&["status", "-o", "json", "--endpoint", &agent])
+                    .await?,
+            )?;
+            ensure!(
+                status["sync"]["required"] == 1 && status["sync"]["changing"] == false,
+                "{status}"
+            );
+            Ok(())
+        },
+    )
     .await?;
     Ok((fixture, primary))
 }
@@ -138,8 +144,14 @@ async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Resul
     let mode = "SELECT obj_description('pgctl_upgrade.mark'::regclass)::json ->> 'commits'";
     until_locally(&lab, fixture.cluster.node("n2"), 5432, mode, "synchronous").await?;
     subscriber_loses_rows(&mut fixture.cluster, "n2", 5432, primary).await?;
-    fixture.cluster.pgctl_ok(&["upgrade", "rollback", "--yes"]).await?;
-    assert_eq!(sql::value(writable_server(&old_servers).await?, COUNT).await?, "100");
+    fixture
+        .cluster
+        .pgctl_ok(&["upgrade", "rollback", "--yes"])
+        .await?;
+    assert_eq!(
+        sql::value(writable_server(&old_servers).await?, COUNT).await?,
+        "100"
+    );
     Ok(())
 }
 
@@ -283,7 +295,10 @@ async fn handles_late_keyless_table_and_user_subscription() -> Result<()> {
     let cutover = ["upgrade", "cutover", "--yes", "--accept", "subscription:*"];
     let refusal = cluster.pgctl(&cutover).await?;
     let stderr = String::from_utf8_lossy(&refusal.stderr);
-    ensure!(stderr.contains("enabled-subscription:postgres:feed"), "{refusal:?}");
+    ensure!(
+        stderr.contains("enabled-subscription:postgres:feed"),
+        "{refusal:?}"
+    );
     sql::query(primary, "ALTER SUBSCRIPTION feed DISABLE").await?;
     cluster.pgctl_ok(&cutover).await?;
     let serving = writable_server(&new_servers(&cluster.pg_addresses())).await?;

@@ -2,11 +2,11 @@
 //! versions.
 
 use crate::disks::run_on_host;
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::tablespaces::mount_tablespace_fs;
 use crate::upgrade_fixture::{
-    upgradable_cluster, switch_writer, switch_clusters, logs, new_servers, bin_dir_with_wrapper, start_upgrade, two_versions, wait_for_phase,
-    writable_server,
+    bin_dir_with_wrapper, logs, new_servers, start_upgrade, switch_clusters, switch_writer, two_versions,
+    upgradable_cluster, wait_for_phase, writable_server,
 };
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, binaries, sql, verify, wait_until};
@@ -66,7 +66,12 @@ async fn tablespace_created_during_copy_keeps_its_files() -> Result<()> {
 
 /// Returns two data nodes and a witness, with a separate file system at `tablespace_dir` on each data node. Returns `None` if
 /// mounting is not possible.
-pub async fn cluster_with_tablespace_fs(lab: &Lab, name: &str, old: &Path, tablespace_dir: &Path) -> Result<Option<Cluster>> {
+pub async fn cluster_with_tablespace_fs(
+    lab: &Lab,
+    name: &str,
+    old: &Path,
+    tablespace_dir: &Path,
+) -> Result<Option<Cluster>> {
     lab.servers_run_as().make_dir(tablespace_dir)?;
     let mut cluster = upgradable_cluster(Cluster::builder(lab, name), old).build()?;
     for name in ["n1", "n2"] {
@@ -95,7 +100,12 @@ fn tablespace_statements(tablespace_dir: &Path) -> [String; 2] {
     ]
 }
 
-async fn cutover_and_rollback(name: &str, method_args: &[&str], ready: &str, rollback_args: &[&str]) -> Result<()> {
+async fn cutover_and_rollback(
+    name: &str,
+    method_args: &[&str],
+    ready: &str,
+    rollback_args: &[&str],
+) -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let tablespace_dir = lab.dir().join("fast");
@@ -126,7 +136,10 @@ async fn cutover_and_rollback(name: &str, method_args: &[&str], ready: &str, rol
     switch_clusters(&fixture, "cutover", "switched")
         .await
         .with_context(|| logs(&fixture))?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     let second = writable_server(&all).await?;
     ensure!(new_addresses.contains(&second), "clients are still at {second}");
     let verdict = verify(second, &before).await?;
@@ -185,7 +198,9 @@ async fn wait_for_version_dirs(fixture: &Fixture, tablespace_dir: &Path, version
                 let listing = run_on_host(node, "ls", &["-A", dir])?;
                 // The entries have names like `PG_15_202209061`. Any other name is kept as is, and fails the check.
                 let present = listing.lines().filter(|name| !name.contains('.'));
-                let present: Vec<&str> = present.map(|name| name.split('_').nth(1).unwrap_or(name)).collect();
+                let present: Vec<&str> = present
+                    .map(|name| name.split('_').nth(1).unwrap_or(name))
+                    .collect();
                 ensure!(present == expected, "{}: {listing}", node.name());
             }
             Ok(())

@@ -1,7 +1,10 @@
 //! Tests two consecutive major upgrades of one cluster, with different methods.
 
 use crate::fixture::Fixture;
-use crate::upgrade_fixture::{upgradable_cluster, ensure_replaced_by, switch_clusters, logs, start_upgrade, wait_for_phase, writable_server};
+use crate::upgrade_fixture::{
+    ensure_replaced_by, logs, start_upgrade, switch_clusters, upgradable_cluster, wait_for_phase,
+    writable_server,
+};
 use anyhow::{Context, Result, ensure};
 use lab::{Lab, binaries, sql, verify};
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! Tests that a command returns only when the next command can see its effect, at any agent. These tests must not wait
 //! or retry.
 
-use crate::fixture::{start_in_sync, expect_error_id};
+use crate::fixture::{expect_error_id, start_in_sync};
 use anyhow::{Context, Result};
 use lab::{Cluster, Lab, sql};
 use nix::sys::signal::Signal;

@@ -1,10 +1,10 @@
 //! Tests WAL fetching by standbys: a lagging standby catches up without a reinitialization, and a hung store blocks
 //! nothing.
 
-use crate::archive::{wait_until_archived, newest_segment, create_repository_dir};
+use crate::archive::{create_repository_dir, newest_segment, wait_until_archived};
 use crate::cli_helpers::events;
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
 use crate::rejoin::{diverge, ensure_diverged_table_is_gone};
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, sql, wait_until};
 use scripted_store::ScriptedStore;
@@ -58,16 +58,20 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
         for name in &running {
             let address = fixture.cluster.node(name).pg_address()?;
             let dir = fixture.cluster.node(name).data_dir()?.join("pg_wal");
-            wait_until(&format!("{name} has removed {segment}"), RECOVERY_TIMEOUT, || async {
-                // A standby removes WAL relative to the newest checkpoint that it has replayed, and its slots' limit is
-                // counted from there.
-                fill_a_segment().await?;
-                for address in [primary, address] {
-                    sql::query(address, "CHECKPOINT").await?;
-                }
-                ensure!(!dir.join(segment).exists(), "it is still there");
-                Ok(())
-            })
+            wait_until(
+                &format!("{name} has removed {segment}"),
+                RECOVERY_TIMEOUT,
+                || async {
+                    // A standby removes WAL relative to the newest checkpoint that it has replayed, and its slots' limit is
+                    // counted from there.
+                    fill_a_segment().await?;
+                    for address in [primary, address] {
+                        sql::query(address, "CHECKPOINT").await?;
+                    }
+                    ensure!(!dir.join(segment).exists(), "it is still there");
+                    Ok(())
+                },
+            )
             .await?;
         }
         Ok(())
@@ -115,7 +119,10 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
     );
     let log = fs::read_to_string(fixture.cluster.node(&lagging).log_path())?;
     let copies = log.matches("started job=\"base backup\"").count();
-    ensure!(copies == 1, "the standby was reinitialized: {copies} copies in total");
+    ensure!(
+        copies == 1,
+        "the standby was reinitialized: {copies} copies in total"
+    );
     fixture.finish().await?;
     Ok(())
 }
@@ -229,7 +236,10 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     let kept = events(&fixture.cluster, "diverged-wal-kept").await?;
     ensure!(kept.len() == 1 && kept[0].starts_with(&first), "{kept:?}");
     let set_aside_events = events(&fixture.cluster, "data-set-aside").await?;
-    ensure!(set_aside_events.is_empty(), "the rewind failed: {set_aside_events:?}");
+    ensure!(
+        set_aside_events.is_empty(),
+        "the rewind failed: {set_aside_events:?}"
+    );
     let status = wal_status(&fixture.cluster, &first).await?;
     let fetched = |field: &str| status[field].as_u64().unwrap_or(0);
     ensure!(
@@ -289,17 +299,21 @@ async fn until_wal_is_removed(cluster: &Cluster, primary: &str, nodes: &[&str]) 
     );
     for node in nodes {
         let address = cluster.node(node).pg_address()?;
-        wait_until(&format!("{node} has removed {current}"), RECOVERY_TIMEOUT, || async {
-            for _ in 0..3 {
-                sql::query(primary, "SELECT pg_logical_emit_message(true, 'lab', 'x')").await?;
-                sql::query(primary, "SELECT pg_switch_wal()").await?;
-            }
-            for address in [primary, address] {
-                sql::query(address, "CHECKPOINT").await?;
-            }
-            ensure!(sql::value(address, &left).await? == "0", "old segments remain");
-            Ok(())
-        })
+        wait_until(
+            &format!("{node} has removed {current}"),
+            RECOVERY_TIMEOUT,
+            || async {
+                for _ in 0..3 {
+                    sql::query(primary, "SELECT pg_logical_emit_message(true, 'lab', 'x')").await?;
+                    sql::query(primary, "SELECT pg_switch_wal()").await?;
+                }
+                for address in [primary, address] {
+                    sql::query(address, "CHECKPOINT").await?;
+                }
+                ensure!(sql::value(address, &left).await? == "0", "old segments remain");
+                Ok(())
+            },
+        )
         .await?;
     }
     Ok(())

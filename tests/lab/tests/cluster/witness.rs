@@ -1,6 +1,6 @@
 //! Tests clusters with two data nodes, with and without a witness.
 
-use crate::fixture::{RECOVERY_TIMEOUT, Fixture};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Result, ensure};
 use lab::{Lab, Mono};
 use std::time::Duration;
@@ -31,7 +31,9 @@ async fn two_nodes_without_witness_never_fail_over() -> Result<()> {
     let off = fixture.cluster.node_mut(&first).power_off()?;
     // Wait much longer than a failover would take. Skip the first second, in which an in-flight reply may still arrive.
     let in_flight_deadline = off.plus(Duration::from_secs(1));
-    let waited = fixture.writer.wait_for_ack_after(in_flight_deadline, Duration::from_secs(10));
+    let waited = fixture
+        .writer
+        .wait_for_ack_after(in_flight_deadline, Duration::from_secs(10));
     ensure!(waited.await.is_err(), "one of two is no majority");
     let refused = fixture
         .cluster
@@ -76,7 +78,10 @@ async fn writes_resume_before_silent_standby_times_out() -> Result<()> {
     };
     let fixture = Fixture::start(&lab, "silent", configure).await?;
     fixture.cluster.isolate(&fixture.standbys[0])?;
-    fixture.writer.wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT).await?;
+    fixture
+        .writer
+        .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
+        .await?;
     fixture.writer.wait_for_acks(100, RECOVERY_TIMEOUT).await?;
     fixture.cluster.heal()?;
     ensure!(fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await? == fixture.first_primary);

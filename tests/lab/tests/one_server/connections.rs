@@ -117,7 +117,9 @@ async fn commands_pin_the_search_path_except_for_the_users_table_names() -> Resu
         "maintenance vacuum DSN",
     ] {
         let arguments = command.split(' ').map(|word| word.replace("DSN", &conninfo));
-        let output = Command::new(binaries::pgctl_binary("pgctl")?).args(arguments).output()?;
+        let output = Command::new(binaries::pgctl_binary("pgctl")?)
+            .args(arguments)
+            .output()?;
         ensure!(output.status.success(), "{command}: {output:?}");
         let called = sql::value(server.address, "SELECT is_called FROM calls").await?;
         ensure!(called == "f", "{command} called a function in schema public");

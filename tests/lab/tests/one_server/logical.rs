@@ -9,7 +9,10 @@ use nix::sys::signal::Signal;
 #[tokio::test]
 async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
     let lab = Lab::new()?;
-    let (mut from, to) = (PlainServer::new(&lab, "from").await?, PlainServer::new(&lab, "to").await?);
+    let (mut from, to) = (
+        PlainServer::new(&lab, "from").await?,
+        PlainServer::new(&lab, "to").await?,
+    );
     let conninfo = |server: &PlainServer| {
         let address = server.address;
         format!("host={} port={} user=postgres", address.ip(), address.port())
@@ -49,7 +52,10 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
         "all",
     ];
     let (succeeded, output) = pgctl(&subscribe)?;
-    ensure!(!succeeded && output.contains("public.goods, public.notes"), "{output}");
+    ensure!(
+        !succeeded && output.contains("public.goods, public.notes"),
+        "{output}"
+    );
     for table in [
         "CREATE TABLE goods (id serial PRIMARY KEY)",
         "CREATE TABLE notes (what text)",
@@ -70,7 +76,9 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
         let subscriptions: serde_json::Value = serde_json::from_str(&output).context("no JSON")?;
         let subscription = &subscriptions[0];
         ensure!(
-            subscription["ready"] == 2 && subscription["runs"] == true && subscription["behind_bytes"].is_u64(),
+            subscription["ready"] == 2
+                && subscription["runs"] == true
+                && subscription["behind_bytes"].is_u64(),
             "{output}"
         );
         Ok(())

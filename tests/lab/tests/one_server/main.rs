@@ -1,7 +1,7 @@
 //! Tests that need only plain PostgreSQL servers. They share one binary to save link time.
 
-mod diagnostics;
 mod connections;
+mod diagnostics;
 mod logical;
 #[path = "../plain/mod.rs"]
 mod plain;

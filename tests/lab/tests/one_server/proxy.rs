@@ -26,7 +26,11 @@ async fn health(primary: Arc<AtomicBool>) -> Result<(SocketAddr, JoinHandle<()>)
                 continue;
             }
             let healthy = primary.load(Ordering::Relaxed) == request.contains(" /primary ");
-            let status = if healthy { "200 OK" } else { "503 Service Unavailable" };
+            let status = if healthy {
+                "200 OK"
+            } else {
+                "503 Service Unavailable"
+            };
             let response = format!("HTTP/1.0 {status}\r\nContent-Length: 0\r\n\r\n");
             let _ = stream.get_mut().write_all(response.as_bytes()).await;
         }
@@ -39,7 +43,10 @@ async fn health(primary: Arc<AtomicBool>) -> Result<(SocketAddr, JoinHandle<()>)
 async fn holds_connections_and_closes_sessions_only_for_dead_nodes() -> Result<()> {
     const PORT: &str = "SELECT inet_server_port()";
     let lab = Lab::new()?;
-    let (a, b) = (PlainServer::new(&lab, "a").await?, PlainServer::new(&lab, "b").await?);
+    let (a, b) = (
+        PlainServer::new(&lab, "a").await?,
+        PlainServer::new(&lab, "b").await?,
+    );
     let roles = [Arc::new(AtomicBool::new(true)), Arc::new(AtomicBool::new(false))];
     let (mut backends, mut agents) = (Vec::new(), Vec::new());
     for (server, role) in [&a, &b].into_iter().zip(&roles) {

@@ -9,7 +9,10 @@ pub fn pgctl(args: &[&str]) -> Result<(bool, String)> {
     let result = Command::new(binaries::pgctl_binary("pgctl")?).args(args).output();
     let result = result.with_context(|| format!("cannot run pgctl {}", args.join(" ")))?;
     let output = [result.stdout, result.stderr].concat();
-    Ok((result.status.success(), String::from_utf8_lossy(&output).into_owned()))
+    Ok((
+        result.status.success(),
+        String::from_utf8_lossy(&output).into_owned(),
+    ))
 }
 
 const ROLES_FILE: &str = "
@@ -66,11 +69,15 @@ async fn applications_get_what_they_need_and_no_more() -> Result<()> {
     let (succeeded, output) = pgctl(&["role", "apply", file, &conninfo, "--yes"])?;
     ensure!(succeeded, "{output}");
     let (succeeded, output) = pgctl(&["role", "apply", file, &conninfo, "--yes"])?;
-    ensure!(succeeded && output == "roles and privileges are up to date\n", "{output}");
+    ensure!(
+        succeeded && output == "roles and privileges are up to date\n",
+        "{output}"
+    );
 
     // Objects created later belong to the shared owner role, and each login has its intended privileges on them.
     let as_user = async |user: &str, statement: &str| {
-        let (client, connection) = tokio_postgres::connect(&conninfo_for(user), tokio_postgres::NoTls).await?;
+        let (client, connection) =
+            tokio_postgres::connect(&conninfo_for(user), tokio_postgres::NoTls).await?;
         tokio::spawn(connection);
         client.batch_execute(statement).await
     };

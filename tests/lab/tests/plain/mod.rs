@@ -86,7 +86,8 @@ impl PlainServer {
             sql::value(self.address, "SELECT 1")
         })
         .await;
-        ready.map(drop)
+        ready
+            .map(drop)
             .with_context(|| std::fs::read_to_string(log).unwrap_or_default())
     }
 }

@@ -1,6 +1,6 @@
 //! Tests agents that run as PID 1 of a container, without root, systemd, control groups or a configuration file.
 
-use super::machine::{Machine, MACHINE_TIMEOUT};
+use super::machine::{MACHINE_TIMEOUT, Machine};
 use super::manual::repository;
 use super::testbed::Testbed;
 use anyhow::{Context, Result, ensure};
@@ -92,16 +92,20 @@ async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
     primary.run(&format!(
         "{first}; pkill -9 -P $first -x postgres || true; pkill -9 -P $first -xf '.*pgctl-agent'"
     ))?;
-    wait_until("the server runs again without zombies", MACHINE_TIMEOUT, || async {
-        primary.run("pg_isready -h 127.0.0.1; ! ps -eo stat= | grep Z")
-    })
+    wait_until(
+        "the server runs again without zombies",
+        MACHINE_TIMEOUT,
+        || async { primary.run("pg_isready -h 127.0.0.1; ! ps -eo stat= | grep Z") },
+    )
     .await?;
     settled(primary).await.map(drop)
 }
 
 #[tokio::test]
 async fn a_container_switches_over_when_it_is_stopped() -> Result<()> {
-    let Some(testbed) = Testbed::open()? else { return Ok(()) };
+    let Some(testbed) = Testbed::open()? else {
+        return Ok(());
+    };
     let mut machines = [testbed.machine(1)?, testbed.machine(2)?, testbed.machine(3)?];
     for (machine, number) in machines.iter_mut().zip(1..) {
         machine.boot().await?;

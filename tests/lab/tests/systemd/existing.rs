@@ -1,7 +1,7 @@
 //! Tests adopting a Debian-packaged server that is in use, by running the commands of `docs/existing-server.md`
 //! verbatim.
 
-use super::machine::{Machine, MACHINE_TIMEOUT};
+use super::machine::{MACHINE_TIMEOUT, Machine};
 use super::manual::block;
 use super::testbed::Testbed;
 use anyhow::{Result, ensure};
@@ -46,7 +46,9 @@ fn node_toml(number: u8, version: &str) -> String {
 
 #[tokio::test]
 async fn existing_server_becomes_the_primary() -> Result<()> {
-    let Some(testbed) = Testbed::open()? else { return Ok(()) };
+    let Some(testbed) = Testbed::open()? else {
+        return Ok(());
+    };
     let mut machines = [testbed.machine(1)?, testbed.machine(2)?];
     for machine in &mut machines {
         machine.boot().await?;
@@ -89,11 +91,15 @@ fn query(machine: &Machine<'_>, sql: &str) -> Result<String> {
 }
 
 async fn check_adoption(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
-    wait_until("the other node has a copy and follows", MACHINE_TIMEOUT, || async {
-        let list = first.run("pgctl list")?;
-        ensure!(list.contains("streaming"), "{list}");
-        Ok(())
-    })
+    wait_until(
+        "the other node has a copy and follows",
+        MACHINE_TIMEOUT,
+        || async {
+            let list = first.run("pgctl list")?;
+            ensure!(list.contains("streaming"), "{list}");
+            Ok(())
+        },
+    )
     .await?;
     ensure!(
         query(first, "SELECT pg_is_in_recovery()")? == "f",
@@ -130,7 +136,9 @@ async fn check_virtual_ip(first: &Machine<'_>, second: &Machine<'_>) -> Result<(
         wait_until("the address is where the primary is", MACHINE_TIMEOUT, || async {
             let addresses = machine.run("ip -brief address show dev host0")?;
             ensure!(addresses.contains(VIRTUAL_IP), "{}: {addresses}", machine.name);
-            client.run(&format!("PGCONNECT_TIMEOUT=2 {connect_command}")).map(drop)
+            client
+                .run(&format!("PGCONNECT_TIMEOUT=2 {connect_command}"))
+                .map(drop)
         })
         .await
     };
@@ -151,7 +159,10 @@ async fn check_virtual_ip(first: &Machine<'_>, second: &Machine<'_>) -> Result<(
     first.run("pgctl switchover --to n2 --yes")?;
     wait_for_virtual_ip(second, first).await?;
     let old_addresses = first.run("ip -brief address show dev host0")?;
-    ensure!(!old_addresses.contains(VIRTUAL_IP), "both have it: {old_addresses}");
+    ensure!(
+        !old_addresses.contains(VIRTUAL_IP),
+        "both have it: {old_addresses}"
+    );
     // A frozen agent cannot release the address, so the kernel must expire it.
     second.run("systemctl kill --signal=SIGSTOP --kill-whom=main pgctl-agent")?;
     wait_until("a frozen agent has lost it", MACHINE_TIMEOUT, || async {

@@ -1,7 +1,7 @@
 //! Installs three machines with the manual's commands, then tests an agent restart, an upgrade, a reboot and a power
 //! cut.
 
-use super::machine::{Machine, MACHINE_TIMEOUT};
+use super::machine::{MACHINE_TIMEOUT, Machine};
 use super::manual::block;
 use super::testbed::Testbed;
 use anyhow::{Context, Result, bail, ensure};
@@ -30,7 +30,10 @@ async fn wait_until_settled(machine: &Machine<'_>) -> Result<(usize, u64)> {
             .iter()
             .filter(|member| member["in_sync_set"] == true)
             .count();
-        let ready = cluster["writable"] == true && count_in_state("running") == 1 && count_in_state("streaming") == 2 && in_sync == 2;
+        let ready = cluster["writable"] == true
+            && count_in_state("running") == 1
+            && count_in_state("streaming") == 2
+            && in_sync == 2;
         ensure!(ready, "{}", machine.run("pgctl list")?);
         let holder = cluster["holder"].as_str().context("a holder")?;
         let index = members.iter().position(|member| member["name"] == holder);
@@ -79,7 +82,9 @@ fn ensure_server_in_unit_cgroup(machine: &Machine<'_>) -> Result<()> {
 
 #[tokio::test]
 async fn documented_installation_survives_restart_upgrade_and_reboot() -> Result<()> {
-    let Some(testbed) = Testbed::open()? else { return Ok(()) };
+    let Some(testbed) = Testbed::open()? else {
+        return Ok(());
+    };
     let mut machines = vec![testbed.machine(1)?, testbed.machine(2)?, testbed.machine(3)?];
     for machine in &mut machines {
         machine.boot().await?;

@@ -68,9 +68,17 @@ impl<'a> Machine<'a> {
             root = self.root.display(),
             name = self.name
         );
-        let output = self.testbed.command_in_namespaces().args(["sh", "-c", &script]).output()?;
+        let output = self
+            .testbed
+            .command_in_namespaces()
+            .args(["sh", "-c", &script])
+            .output()?;
         if !output.status.success() {
-            bail!("{}: {}", self.name, String::from_utf8_lossy(&output.stderr).trim());
+            bail!(
+                "{}: {}",
+                self.name,
+                String::from_utf8_lossy(&output.stderr).trim()
+            );
         }
         self.write(
             "/etc/systemd/system/address.service",

@@ -1,6 +1,6 @@
 //! Runs the files in `scenarios/` on machines that are installed as the manual describes.
 
-use super::machine::{Machine, MACHINE_TIMEOUT, SHARED};
+use super::machine::{MACHINE_TIMEOUT, Machine, SHARED};
 use super::manual::block;
 use super::scenario_file::{Kind, Step, load};
 use super::testbed::Testbed;
@@ -37,7 +37,9 @@ const SQL: &str = "#!/bin/sh\nexec sudo -u postgres psql -XAtqw -v ON_ERROR_STOP
 
 async fn run(name: &str) -> Result<()> {
     let steps = load(name)?;
-    let Some(testbed) = Testbed::open()? else { return Ok(()) };
+    let Some(testbed) = Testbed::open()? else {
+        return Ok(());
+    };
     let mut machines = (1..=4)
         .map(|number| testbed.machine(number))
         .collect::<Result<Vec<_>>>()?;

@@ -59,7 +59,11 @@ impl Testbed {
         BufReader::new(namespace_process.stdout.take().context("piped")?).read_line(&mut line)?;
         if line.trim() != "up" {
             let mut stderr = String::new();
-            namespace_process.stderr.take().context("piped")?.read_to_string(&mut stderr)?;
+            namespace_process
+                .stderr
+                .take()
+                .context("piped")?
+                .read_to_string(&mut stderr)?;
             lab::skip("namespaces", stderr.trim());
             return Ok(None);
         }
@@ -86,7 +90,10 @@ impl Testbed {
              mount -t overlay overlay -o lowerdir=/,upperdir={disk}/up,workdir={disk}/work {disk}/root",
             disk = disk.display()
         );
-        let output = self.command_in_namespaces().args(["sh", "-c", &script]).output()?;
+        let output = self
+            .command_in_namespaces()
+            .args(["sh", "-c", &script])
+            .output()?;
         if !output.status.success() {
             bail!(
                 "no disk for n{number}: {}",

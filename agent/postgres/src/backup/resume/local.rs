@@ -178,7 +178,9 @@ impl LocalCopy {
 
     /// Flushes the file systems of the copy and its tablespaces.
     pub async fn flush(&self) -> Result<(), PgError> {
-        let locations = list_tablespaces(&self.root)?.into_iter().map(|space| space.location);
+        let locations = list_tablespaces(&self.root)?
+            .into_iter()
+            .map(|space| space.location);
         for location in locations.chain([self.root.clone()]).collect::<Vec<_>>() {
             self.run_blocking("flush", location, |path| {
                 Ok(nix::unistd::syncfs(File::open(path)?)?)

@@ -13,7 +13,7 @@ mod source;
 use crate::data_directory::control_file;
 use crate::data_directory::durable_file;
 use crate::data_directory::initdb::STAGING_SUFFIX;
-use crate::data_directory::tablespaces::{set_aside_version_dir, list_tablespaces};
+use crate::data_directory::tablespaces::{list_tablespaces, set_aside_version_dir};
 use crate::data_directory::volumes::disk_usage;
 use crate::wal::wal_files::{parse_segment_name, segment_name};
 use crate::{Instance, PgError};
@@ -95,7 +95,11 @@ impl Instance {
             };
             let mut directories = vec![root.join("base")];
             for tablespace in list_tablespaces(&root)? {
-                directories.extend(set_aside_version_dir(&tablespace.location, instance.major(), &suffix)?);
+                directories.extend(set_aside_version_dir(
+                    &tablespace.location,
+                    instance.major(),
+                    &suffix,
+                )?);
             }
             let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
             Ok((bytes >= MIN_REUSE_BYTES).then_some(OldData { root, suffix }))
@@ -127,7 +131,8 @@ impl Instance {
         let files = async {
             let files = copy.mirror_directories(self, dir).await?;
             let total = files.iter().map(|file| file.size).sum();
-            copy.sync_files(&files, |done| progress(done, Some(total))).await?;
+            copy.sync_files(&files, |done| progress(done, Some(total)))
+                .await?;
             Ok::<u64, PgError>(total)
         };
         let total = tokio::select! {
@@ -161,7 +166,11 @@ impl Transfer {
             return Ok(Vec::new());
         }
         let mut entries = self.source.list(directory).await?;
-        entries.retain(|entry| !OMITTED_PREFIXES.iter().any(|prefix| entry.name().starts_with(prefix)));
+        entries.retain(|entry| {
+            !OMITTED_PREFIXES
+                .iter()
+                .any(|prefix| entry.name().starts_with(prefix))
+        });
         Ok(entries)
     }
 
@@ -291,7 +300,8 @@ impl Transfer {
         let name = segment_name(start.timeline, lsn, start.segment_size);
         let mut files = self.source.segments_like(&name).await?;
         files.retain(|file| {
-            parse_segment_name(file.name(), start.segment_size).is_some_and(|(timeline, _)| timeline >= start.timeline)
+            parse_segment_name(file.name(), start.segment_size)
+                .is_some_and(|(timeline, _)| timeline >= start.timeline)
         });
         if files.is_empty() || !self.sync_files(&files, |_| {}).await? {
             return Err(PgError::Sql {

@@ -91,7 +91,11 @@ impl Source {
 
     /// A recent checkpoint shortens the WAL that the copy needs. Not every source allows this role to request one.
     pub async fn request_checkpoint(&self) -> Result<(), PgError> {
-        match self.session.execute(ACTION, "CHECKPOINT", CHECKPOINT_TIMEOUT).await {
+        match self
+            .session
+            .execute(ACTION, "CHECKPOINT", CHECKPOINT_TIMEOUT)
+            .await
+        {
             Err(error) if error.is_denied() => Ok(()),
             result => result,
         }
@@ -209,7 +213,12 @@ impl Source {
         let (offset, length) = (offset.cast_signed(), CHUNK.cast_signed());
         let row = self
             .session
-            .query_one(ACTION, &self.read, &[&path, &offset, &length, &digest], SQL_TIMEOUT)
+            .query_one(
+                ACTION,
+                &self.read,
+                &[&path, &offset, &length, &digest],
+                SQL_TIMEOUT,
+            )
             .await?;
         let length: Option<i32> = row.try_get(0).map_err(failure)?;
         let content = row.try_get(1).map_err(failure)?;

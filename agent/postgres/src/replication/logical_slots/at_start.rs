@@ -27,7 +27,11 @@ impl Instance {
             return false;
         };
         let is_new = self.data_dir().join("backup_label").exists();
-        let timeout = if is_new { STAGING_TIMEOUT } else { CONSISTENT_STAGING_TIMEOUT };
+        let timeout = if is_new {
+            STAGING_TIMEOUT
+        } else {
+            CONSISTENT_STAGING_TIMEOUT
+        };
         if let Ok(Err(error)) = tokio::time::timeout(timeout, self.stage_all(upstream)).await {
             tracing::debug!(%error, "could not copy the logical replication slots before the start");
         }

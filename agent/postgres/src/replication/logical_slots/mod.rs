@@ -48,7 +48,9 @@ const ADVANCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Marks a slot as a copy, to be dropped when the primary's slot is.
 pub(crate) fn mark_as_copy(data_dir: &Path, name: &str) -> Result<(), PgError> {
-    let marker = state_file::slots_dir(data_dir).join(name).join(state_file::COPY_MARKER);
+    let marker = state_file::slots_dir(data_dir)
+        .join(name)
+        .join(state_file::COPY_MARKER);
     durable_file::replace(&marker, "", 0o600).map(drop)
 }
 
@@ -134,7 +136,10 @@ impl Instance {
     pub async fn synchronize_logical_slots(&self, primary: &Upstream) -> Result<(), PgError> {
         {
             let mut inner = self.slot_copies().lock();
-            if inner.last_sync.is_some_and(|last_sync| last_sync.elapsed() < SYNC_INTERVAL) {
+            if inner
+                .last_sync
+                .is_some_and(|last_sync| last_sync.elapsed() < SYNC_INTERVAL)
+            {
                 return Ok(());
             }
             inner.last_sync = Some(Instant::now());
@@ -154,7 +159,10 @@ impl Instance {
             if inner.seen_on_primary.0.as_ref() != Some(primary) {
                 inner.seen_on_primary = (Some(primary.clone()), BTreeSet::new());
             }
-            inner.seen_on_primary.1.extend(primary_slots.iter().map(|slot| slot.name.clone()));
+            inner
+                .seen_on_primary
+                .1
+                .extend(primary_slots.iter().map(|slot| slot.name.clone()));
             // The retry delay applies to a slot, not to a later one with the same name.
             inner
                 .installed
@@ -165,8 +173,16 @@ impl Instance {
             let copies = local_slots.iter().filter(|slot| {
                 self.major() < STANDBY_DECODING_VERSION || state_file::is_copy(data_dir, &slot.name)
             });
-            inner.seen_on_primary.1.extend(copies.map(|slot| slot.name.clone()));
-            let sync_plan = plan(&local_slots, &primary_slots, slot_settings.syncs_natively, &inner.seen_on_primary.1);
+            inner
+                .seen_on_primary
+                .1
+                .extend(copies.map(|slot| slot.name.clone()));
+            let sync_plan = plan(
+                &local_slots,
+                &primary_slots,
+                slot_settings.syncs_natively,
+                &inner.seen_on_primary.1,
+            );
             let missing = sync_plan.missing.iter().map(|slot| slot.name.clone());
             let since = |name: String| {
                 // A slot whose copy was invalidated has existed for long enough.
@@ -192,7 +208,13 @@ impl Instance {
             session.execute(ACTION, &drop, SQL_TIMEOUT).await?;
         }
         let free_slots = slot_settings.max_slots.saturating_sub(local_slots.len());
-        self.stage(&source, &sync_plan.missing, slot_settings.syncs_natively, free_slots).await?;
+        self.stage(
+            &source,
+            &sync_plan.missing,
+            slot_settings.syncs_natively,
+            free_slots,
+        )
+        .await?;
         for slot in &sync_plan.advance {
             self.advance(slot).await?;
         }
@@ -427,6 +449,9 @@ mod tests {
             assert!(installed.may_repeat(data, now));
             installed = SlotCopy::after(Some(&installed), data, now);
         }
-        assert_eq!(SlotCopy::after(Some(&installed), Some(DataId(2)), now).failures, 0);
+        assert_eq!(
+            SlotCopy::after(Some(&installed), Some(DataId(2)), now).failures,
+            0
+        );
     }
 }

@@ -38,7 +38,12 @@ pub struct SlotSyncPlan {
 ///
 /// `syncs_natively` means that the standby synchronizes `failover` slots itself. `known` lists every slot that this primary
 /// was seen to have.
-pub fn plan(local: &[LogicalSlot], primary: &[LogicalSlot], syncs_natively: bool, known: &BTreeSet<String>) -> SlotSyncPlan {
+pub fn plan(
+    local: &[LogicalSlot],
+    primary: &[LogicalSlot],
+    syncs_natively: bool,
+    known: &BTreeSet<String>,
+) -> SlotSyncPlan {
     let mut plan = SlotSyncPlan::default();
     for slot in primary.iter().filter(|slot| needs_copy(slot)) {
         let natively = syncs_natively && slot.failover;
@@ -136,7 +141,12 @@ mod tests {
             ..slot("reader", 3)
         };
         assert_eq!(
-            plan(std::slice::from_ref(&synced_copy), &primary, true, &BTreeSet::new()),
+            plan(
+                std::slice::from_ref(&synced_copy),
+                &primary,
+                true,
+                &BTreeSet::new()
+            ),
             SlotSyncPlan::default()
         );
         // A temporary copy would be lost in a promotion.
@@ -162,7 +172,10 @@ mod tests {
                 ..slot("t", 5)
             },
         ];
-        assert_eq!(plan(&[], &primary, false, &BTreeSet::new()), SlotSyncPlan::default());
+        assert_eq!(
+            plan(&[], &primary, false, &BTreeSet::new()),
+            SlotSyncPlan::default()
+        );
         let former = plan(&[slot("upgrade_5", 3)], &primary, false, &BTreeSet::new());
         assert_eq!(former.remove, ["upgrade_5"], "it would retain WAL forever");
     }

@@ -1,7 +1,7 @@
 //! Compares the settings and authentication files of the two servers on one node.
 
 use super::Difference;
-use crate::upgrade::primary::{query_without_timeout, query_pairs};
+use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
 use agent_core::redact;
 use agent_postgres::{PREVIEW_MARK, Session};
@@ -78,7 +78,12 @@ pub(super) async fn compare(from: &Session, to: &Session) -> Result<ConfigCompar
         }
     }
     let rejected = "SELECT error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL LIMIT 1";
-    for error in query_without_timeout(to, rejected).await?.into_iter().flatten().flatten() {
+    for error in query_without_timeout(to, rejected)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         let detail = format!("is rejected by the other version: {error}");
         compared
             .differences

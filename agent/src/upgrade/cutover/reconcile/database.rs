@@ -2,9 +2,9 @@
 
 use super::inventory::Inventory;
 use super::{Difference, Direction, large_objects};
-use crate::upgrade::replication::{ReplicationLink, UPGRADE_OBJECT_NAME};
-use crate::upgrade::primary::{query_without_timeout, query_pairs, query_value};
 use crate::upgrade::cutover::cutover_database::{CATCH_UP_TIMEOUT, MarkerKind, wait_for_marker};
+use crate::upgrade::primary::{query_pairs, query_value, query_without_timeout};
+use crate::upgrade::replication::{ReplicationLink, UPGRADE_OBJECT_NAME};
 use agent_postgres::{Session, sql_literal};
 
 pub(super) const OBJECTS: &str = include_str!("objects.sql");
@@ -61,7 +61,10 @@ pub(super) async fn check(
     if let Err(why) = try_reverse_subscription(link, &from, &to).await {
         found.push(Difference::new("reverse-replication:subscription", why));
     }
-    Ok((found.into_iter().map(|it| it.in_database(name)).collect(), version))
+    Ok((
+        found.into_iter().map(|it| it.in_database(name)).collect(),
+        version,
+    ))
 }
 
 async fn refresh_materialized_views(
@@ -99,7 +102,12 @@ async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, St
     let tables = "SELECT 'pgctl.' || relname FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('pgctl') \
                   AND relkind = 'r' AND relname IN ('rollout_steps', 'versions')";
     let mut found = Vec::new();
-    for table in query_without_timeout(from, tables).await?.into_iter().flatten().flatten() {
+    for table in query_without_timeout(from, tables)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         let rows = query_value(
             from,
             &format!("SELECT coalesce(json_agg(t), '[]') FROM {table} t"),
@@ -121,10 +129,17 @@ async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, St
 
 /// Proves that the current publisher can log in to the other cluster, and has every table that the other cluster
 /// publishes.
-async fn try_reverse_subscription(link: &ReplicationLink<'_>, from: &Session, to: &Session) -> Result<(), String> {
-    let published = format!("SELECT 1 FROM pg_catalog.pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
+async fn try_reverse_subscription(
+    link: &ReplicationLink<'_>,
+    from: &Session,
+    to: &Session,
+) -> Result<(), String> {
+    let published =
+        format!("SELECT 1 FROM pg_catalog.pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
     if query_without_timeout(to, &published).await?.is_empty() {
-        return Err(format!("needs publication \"{UPGRADE_OBJECT_NAME}\" on the other cluster"));
+        return Err(format!(
+            "needs publication \"{UPGRADE_OBJECT_NAME}\" on the other cluster"
+        ));
     }
     let sql = format!(
         "BEGIN; CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME}_trial CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \

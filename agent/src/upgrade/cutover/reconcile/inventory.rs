@@ -63,7 +63,11 @@ impl Inventory {
             };
             Some((name?, item))
         };
-        let items: Option<_> = query_without_timeout(session, sql).await?.into_iter().map(item).collect();
+        let items: Option<_> = query_without_timeout(session, sql)
+            .await?
+            .into_iter()
+            .map(item)
+            .collect();
         items
             .map(Inventory)
             .ok_or_else(|| "could not read the system catalogs".to_owned())

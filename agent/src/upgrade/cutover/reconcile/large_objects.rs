@@ -2,7 +2,7 @@
 
 use super::Difference;
 use super::inventory::Inventory;
-use crate::upgrade::primary::{query_without_timeout, query_pairs, query_value};
+use crate::upgrade::primary::{query_pairs, query_value, query_without_timeout};
 use agent_postgres::Session;
 
 const CONTENTS: &str =

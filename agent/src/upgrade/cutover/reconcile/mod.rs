@@ -11,12 +11,12 @@ mod templates;
 
 pub(in crate::upgrade) use templates::MAX_TEMPLATE_BYTES;
 
-use crate::upgrade::executor::UpgradeExecutor;
-use crate::upgrade::replication::ReplicationLink;
-use crate::upgrade::primary::{Primary, query_pairs};
-use crate::upgrade::find_bin_dir;
-use crate::upgrade::replication::schema::{Database, ClientPrograms};
 use crate::upgrade::cutover::cutover_database::DatabasePair;
+use crate::upgrade::executor::UpgradeExecutor;
+use crate::upgrade::find_bin_dir;
+use crate::upgrade::primary::{Primary, query_pairs};
+use crate::upgrade::replication::ReplicationLink;
+use crate::upgrade::replication::schema::{ClientPrograms, Database};
 use agent_core::cluster::{UPGRADE_GATE_LEVEL, Upgrade};
 use agent_postgres::Session;
 use futures::future::try_join_all;
@@ -66,7 +66,10 @@ impl Difference {
 }
 
 /// Fails with the differences that the operator has not accepted.
-pub(in crate::upgrade) fn require_accepted(upgrade: &Upgrade, differences: &[Difference]) -> Result<(), String> {
+pub(in crate::upgrade) fn require_accepted(
+    upgrade: &Upgrade,
+    differences: &[Difference],
+) -> Result<(), String> {
     let blocking: Vec<_> = differences
         .iter()
         .filter(|it| !upgrade.accepts(&it.name))
@@ -117,7 +120,8 @@ impl UpgradeGate<'_> {
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
         // Objects need their roles first, and a role can be dropped only afterward.
         self.apply_globals(self.read_globals(&from).await?, &to).await?;
-        let bin_dir = find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
+        let bin_dir =
+            find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
         let programs = ClientPrograms {
             server: self.executor.server,
             bin_dir: &bin_dir,
@@ -181,7 +185,8 @@ impl UpgradeGate<'_> {
                 }
                 let remaining = large_objects::synchronize(&pair.from, &pair.to).await?;
                 Ok::<_, String>(
-                    remaining.into_iter()
+                    remaining
+                        .into_iter()
                         .map(|it| it.in_database(&pair.database.name))
                         .collect(),
                 )

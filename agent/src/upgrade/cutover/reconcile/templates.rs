@@ -4,7 +4,7 @@
 use super::database::OBJECTS;
 use super::inventory::Inventory;
 use super::{Difference, Direction, UpgradeGate};
-use crate::upgrade::primary::{query_without_timeout, query_pairs};
+use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use crate::upgrade::replication::schema::ClientPrograms;
 use agent_postgres::quote_name;
 
@@ -14,7 +14,10 @@ const TEMPLATES: &str = "SELECT datname, pg_catalog.pg_database_size(oid) FROM p
                          WHERE datistemplate AND datallowconn AND datname <> 'template0'";
 
 impl UpgradeGate<'_> {
-    pub(super) async fn check_templates(&self, programs: &ClientPrograms<'_>) -> Result<Vec<Difference>, String> {
+    pub(super) async fn check_templates(
+        &self,
+        programs: &ClientPrograms<'_>,
+    ) -> Result<Vec<Difference>, String> {
         let mut found = Vec::new();
         for (name, bytes) in query_pairs(&self.from.open("postgres").await?, TEMPLATES).await? {
             let source = self.from.open(&name).await?;

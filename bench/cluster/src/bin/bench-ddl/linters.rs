@@ -65,8 +65,16 @@ pub fn compare(cases: &[Case], squawk: Option<&Path>) -> Result<Comparison> {
         }
     };
     let mut linters = vec![
-        score("pgctl ddl lint --schema", cases, pgctl_linter(|case| schema(&case.setup)))?,
-        score("pgctl ddl lint, text alone", cases, pgctl_linter(|_| Catalog::default()))?,
+        score(
+            "pgctl ddl lint --schema",
+            cases,
+            pgctl_linter(|case| schema(&case.setup)),
+        )?,
+        score(
+            "pgctl ddl lint, text alone",
+            cases,
+            pgctl_linter(|_| Catalog::default()),
+        )?,
     ];
     if let Some(program) = squawk {
         let output = Command::new(program)
@@ -127,9 +135,7 @@ fn flagged_by_squawk(program: &Path, case: &Case) -> Result<bool> {
         serde_json::from_slice(&output.stdout).with_context(|| format!("squawk on {}", case.sql))?;
     Ok(findings.iter().any(|finding| {
         let rule = finding["rule_name"].as_str().unwrap_or_default();
-        let counted = SQUAWK_COUNTED_RULES
-            .iter()
-            .any(|start| rule.starts_with(start));
+        let counted = SQUAWK_COUNTED_RULES.iter().any(|start| rule.starts_with(start));
         counted || !SQUAWK_IGNORED_RULES.iter().any(|start| rule.starts_with(start))
     }))
 }

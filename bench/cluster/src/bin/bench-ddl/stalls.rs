@@ -131,7 +131,10 @@ pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> 
         .await?;
         revert(&owner, change).await?;
         let retried = if change.report {
-            let result = measure_under_load(server, rows, change, async || run_with_retries(&owner, change.sql).await).await?;
+            let result = measure_under_load(server, rows, change, async || {
+                run_with_retries(&owner, change.sql).await
+            })
+            .await?;
             revert(&owner, change).await?;
             Some(result)
         } else {

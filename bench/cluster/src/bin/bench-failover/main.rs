@@ -12,9 +12,9 @@ mod clients;
 mod conditions;
 mod footprint;
 mod health_load;
-mod pgctl;
 mod patroni;
 mod pgbench;
+mod pgctl;
 mod report;
 mod sample;
 mod scenarios;
@@ -29,9 +29,9 @@ use clap::{Parser, ValueEnum};
 use lab::{Lab, binaries};
 
 use crate::bare::Bare;
-use crate::pgctl::PgctlSystem;
 use crate::patroni::Patroni;
 use crate::pgbench::Pgbench;
+use crate::pgctl::PgctlSystem;
 use crate::sample::Samples;
 use crate::scenarios::{Plan, Scenario};
 use crate::system::{Setup, System};
@@ -204,13 +204,7 @@ async fn measure(
                 SystemKind::Patroni => patroni::Timing::Default,
                 _ => patroni::Timing::Tightest,
             };
-            run_system(
-                Patroni::new(&lab, setup, bin_dir, timing)?,
-                kind,
-                &plan,
-                samples,
-            )
-            .await;
+            run_system(Patroni::new(&lab, setup, bin_dir, timing)?, kind, &plan, samples).await;
             return Ok(());
         }
     };

@@ -105,8 +105,7 @@ impl Patroni {
         ];
         let log = self.lab.dir().join("etcd.log");
         let etcd = Path::new("/usr/bin/etcd");
-        let _etcd_process =
-            self.etcd.run(self.lab.servers_run_as(), &log, etcd, &args)?;
+        let _etcd_process = self.etcd.run(self.lab.servers_run_as(), &log, etcd, &args)?;
         wait_until("etcd is healthy", DEADLINE, || async {
             let response = http::get(self.etcd_address, "/health", Duration::from_secs(1)).await?;
             if response.body.contains("true") {

@@ -55,7 +55,10 @@ impl Pgbench {
             .with_context(|| format!("pgbench did not fill its tables within {INIT_TIMEOUT:?}"))?
             .with_context(|| format!("cannot run {}", self.program.display()))?;
         if !output.status.success() {
-            bail!("pgbench --initialize: {}", String::from_utf8_lossy(&output.stderr));
+            bail!(
+                "pgbench --initialize: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
         let mut run = self.command(servers);
         run.args(["--client=4", "--jobs=1", "--time=86400", "--no-vacuum"])
@@ -72,7 +75,9 @@ impl Pgbench {
     }
 
     fn command(&self, servers: &[SocketAddr]) -> Command {
-        let list = |format_server: &dyn Fn(&SocketAddr) -> String| servers.iter().map(format_server).collect::<Vec<_>>().join(",");
+        let list = |format_server: &dyn Fn(&SocketAddr) -> String| {
+            servers.iter().map(format_server).collect::<Vec<_>>().join(",")
+        };
         let mut command = Command::new(&self.program);
         command
             .env("PGHOST", list(&|server| server.ip().to_string()))

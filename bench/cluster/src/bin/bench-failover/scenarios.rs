@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use lab::{NetworkEndpoint, History, Lab, Mono, Target, Verdict, Writer, WriterOptions, verify, wait_until};
+use lab::{History, Lab, Mono, NetworkEndpoint, Target, Verdict, Writer, WriterOptions, verify, wait_until};
 use nix::sys::signal::Signal;
 
 use crate::clients::Clients;
@@ -237,7 +237,9 @@ async fn postmaster_kill<S: System>(system: &mut S, samples: &mut Samples) -> Re
 
 /// Drops the node's packets first, because the kernel would reset the connections of killed processes.
 fn power_off<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<Mono> {
-    plan.lab.network()?.cut(system.host(node).endpoint()?, NetworkEndpoint::Any)?;
+    plan.lab
+        .network()?
+        .cut(system.host(node).endpoint()?, NetworkEndpoint::Any)?;
     system.power_off(node)
 }
 
@@ -398,7 +400,11 @@ async fn check_history<S: System>(
     let verdict = verify(system.servers()[primary], history).await?;
     count_lost(label, &verdict, samples);
     let two_writers_seen = history.two_writers().is_some();
-    samples.add(&format!("{label}: two writers seen"), "", f64::from(u8::from(two_writers_seen)));
+    samples.add(
+        &format!("{label}: two writers seen"),
+        "",
+        f64::from(u8::from(two_writers_seen)),
+    );
     Ok(())
 }
 

@@ -1,11 +1,11 @@
 //! Tests expand and contract on real servers. The fixture runs the steps as a rollout would, without a cluster.
 
-mod semantics;
 mod partitions;
 mod prepared;
-mod validation_errors;
-mod side_by_side;
 mod rollback;
+mod semantics;
+mod side_by_side;
+mod validation_errors;
 
 use super::server::{Server, rows};
 use ddl::expand::{

@@ -1,7 +1,7 @@
 //! Tests expansion of partitioned tables, including partitions that are created during the rollout.
 
 use super::super::on_each_version;
-use super::{Fixture, query_value, error_message};
+use super::{Fixture, error_message, query_value};
 use ddl::expand::Keep;
 use ddl::plan::{Class, Step};
 
@@ -84,8 +84,7 @@ fn expands_partitioned_table_with_row_movement() {
                 "3 0.00 0",
             ),
         ] {
-            app
-                .batch_execute(sql)
+            app.batch_execute(sql)
                 .await
                 .unwrap_or_else(|error| panic!("{sql}: {}", error_message(&error)));
             assert_eq!(row(&fixture, id).await, expected, "{sql}");
@@ -118,7 +117,11 @@ fn expands_partitioned_table_with_row_movement() {
             .await
             .expect("a reader");
         let refused = fixture.run(&early).await.expect_err("it is in use");
-        assert!(error_message(&refused).contains("parts_2_low"), "{}", error_message(&refused));
+        assert!(
+            error_message(&refused).contains("parts_2_low"),
+            "{}",
+            error_message(&refused)
+        );
         reader.batch_execute("COMMIT").await.expect("a reader");
 
         let contraction = fixture.contraction(Keep::New, None).await.expect("steps");
@@ -189,7 +192,10 @@ fn abort_after_any_step_restores_partitioned_table() {
             .await
             .expect_err("the index would be lost");
         assert!(refused.join(" ").contains("the index own"), "{refused:?}");
-        let rollback = fixture.contraction(Keep::Old, Some(1)).await.expect("rollback steps");
+        let rollback = fixture
+            .contraction(Keep::Old, Some(1))
+            .await
+            .expect("rollback steps");
         fixture
             .run(&rollback)
             .await
@@ -211,7 +217,10 @@ async fn run_skipping_missing_partitions(fixture: &Fixture, steps: &[Step]) {
             if_exists: true,
             ..
         } = &step.class
-            && fixture.query_value(&format!("SELECT to_regclass('{table}') IS NULL")).await == "t"
+            && fixture
+                .query_value(&format!("SELECT to_regclass('{table}') IS NULL"))
+                .await
+                == "t"
         {
             continue;
         }
@@ -228,15 +237,27 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
         let create_partition = "CREATE TABLE parts_4 PARTITION OF parts FOR VALUES IN (4)";
         let fixture = Fixture::new(&server, SETUP).await;
         let plan = fixture.plan(CHANGE).await;
-        fixture.worker.batch_execute(create_partition).await.expect("a partition");
+        fixture
+            .worker
+            .batch_execute(create_partition)
+            .await
+            .expect("a partition");
         fixture.step(&plan[0]).await.expect("the version is known");
         let refused = fixture.step(&plan[1]).await.expect_err("it is not as planned");
-        assert!(error_message(&refused).contains("expand again"), "{}", error_message(&refused));
+        assert!(
+            error_message(&refused).contains("expand again"),
+            "{}",
+            error_message(&refused)
+        );
 
         let fixture = Fixture::new(&server, SETUP).await;
         let plan = fixture.plan(CHANGE).await;
         run_skipping_missing_partitions(&fixture, &plan[..3]).await;
-        fixture.worker.batch_execute(create_partition).await.expect("a partition");
+        fixture
+            .worker
+            .batch_execute(create_partition)
+            .await
+            .expect("a partition");
         fixture
             .worker
             .batch_execute("DROP TABLE parts_1; ALTER TABLE parts_2 DETACH PARTITION parts_2_low")

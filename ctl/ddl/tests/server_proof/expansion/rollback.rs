@@ -72,7 +72,10 @@ fn removes_version_left_by_aborted_rollout() {
             fixture.run(&plan[..done]).await.expect("steps");
             fixture.admin.batch_execute(OLD_WRITES).await.expect("old writes");
             let data = fixture.query_value(DATA).await;
-            let rollback = fixture.contraction(Keep::Old, Some(1)).await.expect("rollback steps");
+            let rollback = fixture
+                .contraction(Keep::Old, Some(1))
+                .await
+                .expect("rollback steps");
             fixture
                 .run(&rollback)
                 .await
@@ -90,7 +93,10 @@ fn rejects_rollback_in_use_and_incomplete_contraction() {
         fixture.run(&fixture.plan(CHANGE).await).await.expect("it opens");
         fixture.admin.batch_execute(OLD_WRITES).await.expect("old writes");
         fixture.admin.batch_execute(NEW_WRITES).await.expect("new writes");
-        let rollback = fixture.contraction(Keep::Old, Some(5)).await.expect("rollback steps");
+        let rollback = fixture
+            .contraction(Keep::Old, Some(5))
+            .await
+            .expect("rollback steps");
         let refused = fixture.run(&rollback).await.expect_err("it is in use");
         assert!(
             error_message(&refused).contains("new version was written to"),

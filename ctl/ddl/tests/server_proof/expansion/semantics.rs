@@ -1,7 +1,7 @@
 //! Tests what each application version reads after the other has written.
 
 use super::super::on_each_version;
-use super::{Fixture, query_value, error_message};
+use super::{Fixture, error_message, query_value};
 use ddl::expand::{Keep, Overrides, steps};
 
 const SETUP: &str = "
@@ -23,7 +23,10 @@ async fn open(fixture: &Fixture) {
         null_becomes_default: true,
         ..Overrides::default()
     };
-    let expansion = fixture.validate("app_v2", CHANGE, overrides).await.expect("it can be");
+    let expansion = fixture
+        .validate("app_v2", CHANGE, overrides)
+        .await
+        .expect("it can be");
     fixture
         .run(&steps(&expansion).expect("steps"))
         .await
@@ -136,10 +139,15 @@ fn each_version_reads_writes_of_the_other() {
                       SET search_path = public; SELECT public.pinned(); RESET search_path";
         fixture.admin.batch_execute(pinned).await.expect("a function");
         assert_eq!(
-            fixture.query_value("SELECT a || ' ' || touched FROM t WHERE id = 1").await,
+            fixture
+                .query_value("SELECT a || ' ' || touched FROM t WHERE id = 1")
+                .await,
             "8 8"
         );
-        assert_eq!(fixture.query_value("SELECT a FROM app_v2.t WHERE id = 1").await, "83");
+        assert_eq!(
+            fixture.query_value("SELECT a FROM app_v2.t WHERE id = 1").await,
+            "83"
+        );
         let versions = fixture.versions().await;
         assert!(versions[0].new_written_unix.is_some(), "{versions:?}");
         let refused = fixture
@@ -186,7 +194,9 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             .await
             .expect("contracted");
         assert_eq!(
-            fixture.query_value("SELECT amount FROM public.things WHERE id = 3").await,
+            fixture
+                .query_value("SELECT amount FROM public.things WHERE id = 3")
+                .await,
             "6"
         );
 
@@ -199,18 +209,25 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             )
             .await
             .expect("the next");
-        fixture.run(&steps(&next).expect("steps")).await.expect("it opens");
+        fixture
+            .run(&steps(&next).expect("steps"))
+            .await
+            .expect("it opens");
         fixture
             .admin
             .batch_execute("UPDATE app_v2.things SET amount = 7 WHERE id = 3; INSERT INTO app_v3.things (id, amount) VALUES (4, 8)")
             .await
             .expect("both");
         assert_eq!(
-            fixture.query_value("SELECT amount FROM app_v3.things WHERE id = 3").await,
+            fixture
+                .query_value("SELECT amount FROM app_v3.things WHERE id = 3")
+                .await,
             "7"
         );
         assert_eq!(
-            fixture.query_value("SELECT amount FROM app_v2.things WHERE id = 4").await,
+            fixture
+                .query_value("SELECT amount FROM app_v2.things WHERE id = 4")
+                .await,
             "8"
         );
         fixture
@@ -275,8 +292,7 @@ fn identity_column_continues_its_sequence() {
             assert_eq!(fixture.query_value(sql).await, expected, "{sql}");
         }
         assert!(
-            app
-                .batch_execute("INSERT INTO t (id) VALUES (1000)")
+            app.batch_execute("INSERT INTO t (id) VALUES (1000)")
                 .await
                 .is_err(),
             "it is ALWAYS"

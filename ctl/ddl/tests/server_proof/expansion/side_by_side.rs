@@ -2,7 +2,7 @@
 //! after it is contracted.
 
 use super::super::on_each_version;
-use super::{Fixture, query_value, error_message};
+use super::{Fixture, error_message, query_value};
 use ddl::expand::{Keep, State};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,7 +81,10 @@ impl Application {
     }
 
     async fn transaction(&self, sql: &str) -> String {
-        let answer = self.pool.transaction(&format!("{}{sql}", self.search_path_sql())).await;
+        let answer = self
+            .pool
+            .transaction(&format!("{}{sql}", self.search_path_sql()))
+            .await;
         self.transactions.fetch_add(1, Ordering::Relaxed);
         answer
     }
@@ -112,7 +115,11 @@ impl Application {
                 "UPDATE orders SET amount = amount + {}, {note} = {note} || 'x' WHERE id = {chosen} RETURNING amount",
                 self.format_amount(7)
             );
-            assert_eq!(self.transaction(&update).await, self.format_amount(row.0), "row {chosen}");
+            assert_eq!(
+                self.transaction(&update).await,
+                self.format_amount(row.0),
+                "row {chosen}"
+            );
             row.0 += 100;
             let upsert = format!(
                 "INSERT INTO orders (id, customer, amount) VALUES ({chosen}, 1, {}) ON CONFLICT (id) DO UPDATE SET amount = \
@@ -189,7 +196,11 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         // Use of the old version is detected, first from its writes and then from a read-only session.
         let early = fixture.contraction(Keep::New, Some(2)).await.expect("steps");
         let refused = fixture.run(&early).await.expect_err("it is in use");
-        assert!(error_message(&refused).contains("old version"), "{}", error_message(&refused));
+        assert!(
+            error_message(&refused).contains("old version"),
+            "{}",
+            error_message(&refused)
+        );
         stop_old.store(true, Ordering::Relaxed);
         let (old_rows, old_rounds) = old.await.expect("the old program");
         tokio::time::sleep(Duration::from_millis(3_500)).await;
@@ -237,7 +248,11 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             .await;
         assert_eq!(all, (old_rounds + new_rounds).to_string(), "additions to one row");
         let untouched = "SELECT count(*) FROM orders WHERE id BETWEEN 2 AND 1500 AND amount <> id / 100.0";
-        assert_eq!(fixture.query_value(untouched).await, "0", "rows that were never updated");
+        assert_eq!(
+            fixture.query_value(untouched).await,
+            "0",
+            "rows that were never updated"
+        );
         assert_final_schema(&fixture).await;
         fixture
             .run(&fixture.contraction(Keep::Tables, None).await.expect("steps"))

@@ -177,7 +177,10 @@ fn rejects_objects_that_cannot_be_migrated() {
         let change = "ALTER TABLE t ALTER a TYPE bigint";
         for name in ["public", "pg_v2", "App", "", "a'b"] {
             assert!(
-                fixture.validate(name, change, Overrides::default()).await.is_err(),
+                fixture
+                    .validate(name, change, Overrides::default())
+                    .await
+                    .is_err(),
                 "{name}"
             );
         }

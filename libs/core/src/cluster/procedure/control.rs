@@ -6,8 +6,8 @@ use super::{
 };
 use crate::cluster::apply::{Outcome, conflict};
 use crate::cluster::{
-    Applied, ClusterState, JobKind, Rejected, RestartCommand, RestoreCommand, RolloutCommand, RolloutPhase, SiteCommand,
-    SwitchoverPhase, UpgradeCommand, UpgradeRequest,
+    Applied, ClusterState, JobKind, Rejected, RestartCommand, RestoreCommand, RolloutCommand, RolloutPhase,
+    SiteCommand, SwitchoverPhase, UpgradeCommand, UpgradeRequest,
 };
 use crate::ids::{DataId, NodeId, RequestId};
 use crate::time::WallTime;
@@ -242,7 +242,9 @@ impl ClusterState {
         let refused = |why: &str| Err(cannot("cancel", record, why));
         match record.key.kind {
             ProcedureKind::Switchover => match &self.planned_switchover {
-                Some(planned) if planned.switchover_request_id() == id => self.plan_switchover(None, CANCELED, at),
+                Some(planned) if planned.switchover_request_id() == id => {
+                    self.plan_switchover(None, CANCELED, at)
+                }
                 _ => self.cancel_switchover(at),
             },
             ProcedureKind::ManualFailover | ProcedureKind::SiteFollow if self.pause.is_some() => {
@@ -250,7 +252,10 @@ impl ClusterState {
             }
             ProcedureKind::ManualFailover => Ok(self.drop_failover_request(&id, CANCELED, at)),
             ProcedureKind::Restart => {
-                let own_switchover = self.restart.as_ref().map(|restart| restart.switchover_request_id());
+                let own_switchover = self
+                    .restart
+                    .as_ref()
+                    .map(|restart| restart.switchover_request_id());
                 let preparing = self
                     .switchover
                     .as_ref()

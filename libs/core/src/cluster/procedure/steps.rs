@@ -1,6 +1,6 @@
 //! The step functions of upgrades and scheduled jobs. For rollouts, see [`crate::rollout::next_move`].
 
-use crate::cluster::{ClusterState, JobKind, UpgradeRequest, UpgradePhase};
+use crate::cluster::{ClusterState, JobKind, UpgradePhase, UpgradeRequest};
 use crate::ids::{Epoch, NodeId};
 
 /// A step of a major upgrade, which the primary's agent executes.

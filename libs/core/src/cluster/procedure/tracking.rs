@@ -208,9 +208,7 @@ impl ClusterState {
             }
             ProcedureKind::SitePromote if granted.is_some() => Ending::Promotion,
             ProcedureKind::Restore | ProcedureKind::SitePromote => ended(unsuccessful, event),
-            ProcedureKind::SiteFollow if self.is_standby_cluster() => {
-                ended(ProcedureState::Succeeded, event)
-            }
+            ProcedureKind::SiteFollow if self.is_standby_cluster() => ended(ProcedureState::Succeeded, event),
             ProcedureKind::SiteFollow => ended(unsuccessful, event),
             ProcedureKind::Rollout => match &self.rollouts.current {
                 Some(rollout) if rollout.phase == RolloutPhase::Done => {

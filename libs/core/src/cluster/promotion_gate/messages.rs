@@ -5,7 +5,8 @@ use crate::cluster::{ClusterState, Pledged, Quorum, Replica};
 use crate::reason::Reason;
 
 pub(super) fn uncovered(state: &ClusterState, rule: &Quorum, released: &Pledged, id: &str) -> Reason {
-    let replica_names = |replicas: Vec<Replica>| node_names(state, replicas.into_iter().map(|replica| replica.node));
+    let replica_names =
+        |replicas: Vec<Replica>| node_names(state, replicas.into_iter().map(|replica| replica.node));
     let primary = rule.primary.map_or_else(
         || "the old primary".to_owned(),
         |primary| state.name_of(primary.node),
@@ -16,11 +17,11 @@ pub(super) fn uncovered(state: &ClusterState, rule: &Quorum, released: &Pledged,
         .copied()
         .filter(|member| !member.is_in(released));
     let missing = replica_names(absent.collect());
-    let ensure_replaced = rule
+    let is_replaced = rule
         .primary
         .is_some_and(|it| released.contains_key(&it.node) && !it.is_in(released));
     match rule.shortfall(released) {
-        None if ensure_replaced => Reason::shut(
+        None if is_replaced => Reason::blocked(
             id,
             format!(
                 "in epoch {}, only {primary} had every acknowledged commit, and its data directory has since been \

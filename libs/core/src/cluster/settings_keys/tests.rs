@@ -94,7 +94,10 @@ fn invalid_assignments_leave_settings_unchanged() {
         ("max_lag_bytes", "1XB"),
         ("x", "1"),
     ] {
-        assert!(settings.assign(key, value).is_err(), "{key} = {value} was accepted");
+        assert!(
+            settings.assign(key, value).is_err(),
+            "{key} = {value} was accepted"
+        );
     }
     assert_eq!(settings, Settings::default());
 }

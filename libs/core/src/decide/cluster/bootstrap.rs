@@ -39,7 +39,10 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
         );
     }
     for &node in data_nodes.iter().filter(|_| !awaits_data) {
-        let why = match observation(node).filter(|pg| pg.control.is_none()).map(|pg| &pg.server) {
+        let why = match observation(node)
+            .filter(|pg| pg.control.is_none())
+            .map(|pg| &pg.server)
+        {
             None | Some(Server::NoData) => continue,
             Some(Server::Unusable { why } | Server::Unresponsive { why }) => why.as_str(),
             Some(_) => "its control file could not be read",
@@ -76,7 +79,9 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
             ),
         );
     }
-    let directories = with_data.keys().filter_map(|node| Some((*node, observation(*node)?)));
+    let directories = with_data
+        .keys()
+        .filter_map(|node| Some((*node, observation(*node)?)));
     let best = match existing_data::most_advanced(view, &directories.collect::<Vec<_>>()) {
         Ok(best) => best,
         Err(reason) => return Decision::wait("compare-data-directories", reason),

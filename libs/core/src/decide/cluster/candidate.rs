@@ -88,7 +88,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
         return chosen;
     }
     // In async mode, the lease holder may be the only node with its last commits.
-    let may_exclude_holder = view.state.settings.sync_mode != SyncMode::Async || view.state.promotion.is_none();
+    let may_exclude_holder =
+        view.state.settings.sync_mode != SyncMode::Async || view.state.promotion.is_none();
     // A primary whose disk is full is no worse a choice than the others if none of them is healthy.
     let keeps_full_holder = view.state.holder.is_some_and(|holder| is_full(view, holder))
         && !round
@@ -122,8 +123,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     // Logical replication consumers can continue only on a node that has copies of their slots.
     let loses_slots = |node: NodeId| lacks_slots(view, node);
     // In async mode this only breaks ties, because it would trade commits for slots.
-    let some_lose_slots =
-        view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| loses_slots(*node));
+    let some_lose_slots = view.state.settings.sync_mode != SyncMode::Async
+        && round.released.keys().any(|node| loses_slots(*node));
     let slow = |node: NodeId| replay_backlog(view, node).is_some_and(|bytes| bytes > MAX_REPLAY_BACKLOG);
     // In async mode, passing a standby over would trade commits for time.
     let some_slow =
@@ -174,7 +175,8 @@ fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release
         .as_ref()
         .is_some_and(|order| order.epoch == view.state.epoch && order.accept_data_loss);
     release.position.is_none_or(|position| {
-        view.state.was_granted(position.timeline) && (loss_accepted || view.state.restores.position_counts(node, position))
+        view.state.was_granted(position.timeline)
+            && (loss_accepted || view.state.restores.position_counts(node, position))
     })
 }
 
@@ -188,7 +190,8 @@ pub(super) fn primary_after_aborted_restore(view: &CoordinatorView<'_>) -> Optio
         .state
         .holder
         .filter(|_| since_the_grant && recent && view.state.failover_order.is_none())?;
-    (view.fresh_report(holder).is_some() && is_eligible(view, holder) && is_healthy(view, holder)).then_some(holder)
+    (view.fresh_report(holder).is_some() && is_eligible(view, holder) && is_healthy(view, holder))
+        .then_some(holder)
 }
 
 /// Returns the fence receipt, unless a later incarnation of its agent is known, which the receipt does not cover.
@@ -259,7 +262,11 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
 }
 
 /// Returns a standby that has the slots which `chosen` lacks, but has not pledged a position yet.
-pub(super) fn awaited_slot_owner(view: &CoordinatorView<'_>, round: &ReleaseRound, chosen: NodeId) -> Option<NodeId> {
+pub(super) fn awaited_slot_owner(
+    view: &CoordinatorView<'_>,
+    round: &ReleaseRound,
+    chosen: NodeId,
+) -> Option<NodeId> {
     if view.state.failover_order.is_some() || !lacks_slots(view, chosen) {
         return None;
     }
@@ -314,7 +321,10 @@ fn grant_among(
                 },
             )
         }
-        (None, None) => (best_candidate(view, released, primary_after_aborted_restore(view))?, Cause::Failover),
+        (None, None) => (
+            best_candidate(view, released, primary_after_aborted_restore(view))?,
+            Cause::Failover,
+        ),
     };
     let mut change = EpochChange {
         from: view.state.epoch,

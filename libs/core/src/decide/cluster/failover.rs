@@ -55,11 +55,16 @@ impl EndedEpoch<'_> {
     }
 
     /// Repeats the pledge request of `round` once the retry interval has passed.
-    pub fn retry_pledge_request(&self, view: &CoordinatorView<'_>, round: &ReleaseRound) -> Decision<ClusterAction> {
+    pub fn retry_pledge_request(
+        &self,
+        view: &CoordinatorView<'_>,
+        round: &ReleaseRound,
+    ) -> Decision<ClusterAction> {
         if view.now.since(round.asked) >= PLEDGE_RETRY_INTERVAL {
             return self.request_pledges("ask-release-again");
         }
-        Decision::idle("wait-for-pledges").recheck_at(round.asked.plus(PLEDGE_RETRY_INTERVAL), "ask for pledges again")
+        Decision::idle("wait-for-pledges")
+            .recheck_at(round.asked.plus(PLEDGE_RETRY_INTERVAL), "ask for pledges again")
     }
 }
 
@@ -70,7 +75,9 @@ pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Asses
         .memory
         .receipt
         .filter(|receipt| receipt.epoch == view.state.epoch)
-        .filter(|receipt| !(holder_is_healthy(view, holder) && is_from_earlier_incarnation(view, receipt, holder)));
+        .filter(|receipt| {
+            !(holder_is_healthy(view, holder) && is_from_earlier_incarnation(view, receipt, holder))
+        });
     let round = view.memory.round.as_ref().filter(|round| round.epoch == next);
     // A round without a majority is void once the lease holder is healthy again.
     let round = round.filter(|round| {
@@ -173,7 +180,8 @@ fn grant_or_wait(
     };
     let awaits_slots = view.now.since(round.started) < WAIT_FOR_TARGET
         && candidate::awaited_slot_owner(view, round, change.to).is_some();
-    if awaits_slots || candidate::primary_after_aborted_restore(view).is_some_and(|node| !has_position(&node)) {
+    if awaits_slots || candidate::primary_after_aborted_restore(view).is_some_and(|node| !has_position(&node))
+    {
         let decision = if waited >= PLEDGE_RETRY_INTERVAL {
             request_pledges("ask-release-again")
         } else {
@@ -296,7 +304,9 @@ fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterA
         .bound
         .values()
         .any(|(at, _)| view.now.since(*at) < Duration::from_millis(100));
-    if polled_recently || !(local_bound == Some(Duration::ZERO) || view.state.voters.is_majority(&free_by_report)) {
+    if polled_recently
+        || !(local_bound == Some(Duration::ZERO) || view.state.voters.is_majority(&free_by_report))
+    {
         return None;
     }
     let reason = Reason::blocked(

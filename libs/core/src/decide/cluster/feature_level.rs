@@ -1,7 +1,7 @@
 //! Raises the feature level once every member's agent supports a higher one, and enables the features that need a
 //! migration.
 
-use super::failover::{regrant_to_holder, holder_is_healthy};
+use super::failover::{holder_is_healthy, regrant_to_holder};
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{Command, FEATURE_LEVEL, SyncRule};
 use crate::decide::Decision;
@@ -42,9 +42,14 @@ pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction
 
 /// Replaces a rule that identifies nodes by name with one that identifies data directories. This needs a new epoch,
 /// because a standby's `application_name` is fixed for an epoch.
-pub(super) fn add_data_ids_to_rule(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Decision<ClusterAction>> {
+pub(super) fn add_data_ids_to_rule(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+) -> Option<Decision<ClusterAction>> {
     let by_name = view.state.sync_rule().filter(|rule| !rule.has_data_ids())?;
-    let is_stable = !view.state.has_multiple_sync_rules() && view.state.promotion.is_some() && holder_is_healthy(view, holder);
+    let is_stable = !view.state.has_multiple_sync_rules()
+        && view.state.promotion.is_some()
+        && holder_is_healthy(view, holder);
     let all_ids_known = by_name
         .members
         .iter()

@@ -3,24 +3,24 @@
 //! Safety does not depend on there being only one coordinator. Every grant is a compare-and-set, and is applied only if
 //! the promotion gate's result still holds.
 
-mod candidate;
 mod bootstrap;
-mod scheduled_jobs;
+mod candidate;
 mod existing_data;
 mod failover;
-mod reports;
 mod feature_level;
 mod pauses;
 mod procedures;
+mod reports;
+mod scheduled_jobs;
 mod site;
 mod stonith;
 
-pub use scheduled_jobs::is_reported;
-pub use reports::PrimaryWalEstimate;
 pub use procedures::switchover_checks;
+pub use reports::PrimaryWalEstimate;
+pub use scheduled_jobs::is_reported;
 
 use super::Decision;
-use crate::cluster::{ClusterState, Command, JobKind, EpochChange, Release};
+use crate::cluster::{ClusterState, Command, EpochChange, JobKind, Release};
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::pg::Lsn;
 use crate::reason::Reason;
@@ -185,7 +185,9 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
 
 impl CoordinatorView<'_> {
     fn fresh_report(&self, node: NodeId) -> Option<&NodeReport> {
-        self.reports.fresh(node, self.now, REPORT_MAX_AGE).map(|report| &**report)
+        self.reports
+            .fresh(node, self.now, REPORT_MAX_AGE)
+            .map(|report| &**report)
     }
 
     fn name(&self, node: NodeId) -> String {

@@ -17,7 +17,10 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
             request: RequestId(format!("pause-until-{}", until.0)),
             at: view.wall,
         };
-        return Some(Decision::execute("pause-is-over", ClusterAction::Propose(command)));
+        return Some(Decision::execute(
+            "pause-is-over",
+            ClusterAction::Propose(command),
+        ));
     }
     let mut ends = state.maintenance_until.iter();
     let (node, until) = ends.find(|(_, until)| **until <= view.wall)?;

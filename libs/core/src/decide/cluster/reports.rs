@@ -33,7 +33,9 @@ impl PrimaryWalEstimate {
     #[must_use]
     pub fn known_end(&self) -> Option<Position> {
         let reported_at = self.told?;
-        let silent = self.lived.map_or(Duration::ZERO, |last_renewal| last_renewal.since(reported_at));
+        let silent = self
+            .lived
+            .map_or(Duration::ZERO, |last_renewal| last_renewal.since(reported_at));
         self.end.filter(|_| silent <= MAX_UNREPORTED_TIME)
     }
 }

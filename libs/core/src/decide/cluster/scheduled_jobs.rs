@@ -3,7 +3,7 @@
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{
-    BackupSourceRule, Command, JobRun, JobCommand, JobKind, JobOutcome, JobRecord, ProcedureKind, Settings,
+    BackupSourceRule, Command, JobCommand, JobKind, JobOutcome, JobRecord, JobRun, ProcedureKind, Settings,
 };
 use crate::decide::Decision;
 use crate::ids::NodeId;
@@ -11,7 +11,7 @@ use crate::pg::Lsn;
 use crate::reason::Reason;
 use crate::schedule::Schedule;
 use crate::time::WallTime;
-use crate::units::{Size, HumanDuration};
+use crate::units::{HumanDuration, Size};
 use crate::view::{NodeReport, Server};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -70,7 +70,10 @@ fn end_if_lost(view: &CoordinatorView<'_>, running: &JobRun) -> Option<Decision<
         began: running.claimed_at,
         ended: view.wall,
         outcome: JobOutcome::Lost,
-        text: format!("the job has not reported for {}", HumanDuration(view.now.since(*since))),
+        text: format!(
+            "the job has not reported for {}",
+            HumanDuration(view.now.since(*since))
+        ),
         drilled: Vec::new(),
         resumed: None,
     };
@@ -294,7 +297,12 @@ fn choose_repository_node<'a>(
     let eligible = state
         .data_members()
         .filter(|(id, _)| !state.maintenance.contains(id) && !state.fenced.contains_key(id))
-        .filter_map(|(id, member)| Some((view.fresh_report(id).filter(|report| has_repository(report))?, &member.name)));
+        .filter_map(|(id, member)| {
+            Some((
+                view.fresh_report(id).filter(|report| has_repository(report))?,
+                &member.name,
+            ))
+        });
     let best = eligible.min_by_key(|(report, name)| {
         (
             tried(name.as_str()),

@@ -1,7 +1,7 @@
 //! Chooses the standby leader: the node of a standby cluster that streams from the source cluster.
 
 use super::{ClusterAction, CoordinatorView};
-use crate::cluster::{Command, StandbyClusterState, SiteCommand};
+use crate::cluster::{Command, SiteCommand, StandbyClusterState};
 use crate::decide::Decision;
 use crate::ids::NodeId;
 use crate::pg::Position;

@@ -72,7 +72,12 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
                 "The node is rewound or reinitialized when it receives the current cluster state.",
             ),
         ),
-        Server::Down => Decision::execute("start-to-be-promoted", NodeAction::Start { conf: view.without_upstream() }),
+        Server::Down => Decision::execute(
+            "start-to-be-promoted",
+            NodeAction::Start {
+                conf: view.without_upstream(),
+            },
+        ),
         Server::Standby(_) => report_system_id(view),
         Server::Primary(_) if view.memory.keeps_running => report_system_id(view),
         // An existing data directory that runs as a primary outside any epoch must restart as a standby, like every

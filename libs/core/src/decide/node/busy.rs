@@ -1,7 +1,7 @@
 //! Decisions while an operation is running on the server. The operation is not disturbed unless the server must be
 //! stopped.
 
-use super::{Decision, NodeAction, NodeView, unhealthy, fenced, fence_if_unhealthy, primary};
+use super::{Decision, NodeAction, NodeView, fence_if_unhealthy, fenced, primary, unhealthy};
 use crate::reason::Reason;
 
 /// Decides while the operation `operation` is running. Observations may show a partial change, so no action is derived from

@@ -2,7 +2,7 @@
 //! backup from a repository with archived WAL, another standby, or the primary.
 
 use super::standby::{holder_serves, wait_for_source};
-use super::{RestorableBackup, Decision, NodeAction, NodeView};
+use super::{Decision, NodeAction, NodeView, RestorableBackup};
 use crate::ids::NodeId;
 use crate::pg::Lsn;
 use crate::reason::Reason;
@@ -53,12 +53,11 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
         Ok(standby) => {
             let name = view.state.name_of(standby);
             match view.upstream(standby) {
-                Some(from) => Decision::execute("copy-from-standby", NodeAction::Copy { from, epoch }).with_reason(
-                    Reason::passed(
+                Some(from) => Decision::execute("copy-from-standby", NodeAction::Copy { from, epoch })
+                    .with_reason(Reason::passed(
                         ID,
                         format!("copying the data directory from standby \"{name}\": {backup}"),
-                    ),
-                ),
+                    )),
                 None => from_primary(
                     view,
                     holder,
@@ -146,7 +145,8 @@ fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, String> {
         let position = streaming_position(view, report).filter(|_| !is_excluded)?;
         Some((position, report.node))
     });
-    eligible.max_by_key(|(position, node)| (*position, std::cmp::Reverse(*node)))
+    eligible
+        .max_by_key(|(position, node)| (*position, std::cmp::Reverse(*node)))
         .map(|(_, node)| node)
         .ok_or_else(|| "no eligible standby is streaming".to_owned())
 }
@@ -168,7 +168,9 @@ pub(super) fn streaming_position(view: &NodeView<'_>, report: &NodeReport) -> Op
         .receiver
         .as_ref()
         .is_some_and(|receiver| receiver.streaming);
-    let is_healthy = pg.vitals.is_fit_for_primary(view.state.settings.disk_reserve_bytes);
+    let is_healthy = pg
+        .vitals
+        .is_fit_for_primary(view.state.settings.disk_reserve_bytes);
     let on_timeline = standby.position.timeline == view.state.timeline;
     (follows && streaming && is_healthy && on_timeline).then_some(standby.position.lsn)
 }

@@ -4,14 +4,13 @@
 //! ([`primary`]). A server that is found writable without a grant is killed. Every other server follows the lease
 //! holder ([`standby`]), or waits.
 
-mod unhealthy;
-mod busy;
-mod copy_source;
 mod bootstrap;
+mod busy;
 mod config_alerts;
+mod copy_source;
 mod fenced;
+mod not_streaming;
 mod paused;
-mod standby_liveness;
 mod primary;
 mod recovery_stall;
 mod reinit;
@@ -21,20 +20,21 @@ mod restarts;
 mod restoring;
 mod site;
 mod slots;
-mod not_streaming;
 mod standby;
+mod standby_liveness;
 mod successor;
 mod sync;
+mod unhealthy;
 mod upgrading;
 
-pub use unhealthy::{HEALTH_CHECKS, fence_if_unhealthy};
 pub use busy::decide_while_busy;
-pub use copy_source::{FIND_BACKUP_RULE, CopySource};
 pub use config_alerts::Effect;
-pub use standby_liveness::StandbyLiveness;
+pub use copy_source::{CopySource, FIND_BACKUP_RULE};
 pub use recovery_stall::RecoveryStallDetector;
 pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};
+pub use standby_liveness::StandbyLiveness;
+pub use unhealthy::{HEALTH_CHECKS, fence_if_unhealthy};
 
 use super::Decision;
 use crate::cluster::{ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule};
@@ -537,7 +537,9 @@ impl NodeView<'_> {
         // Without a report from the upstream, keep the current setting.
         let current_setting = || {
             let current = self.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
-            current.is_some_and(|current| current.certified && (current.host.as_str(), current.port) == (host, port))
+            current.is_some_and(|current| {
+                current.certified && (current.host.as_str(), current.port) == (host, port)
+            })
         };
         Some(Upstream {
             certified: reported.unwrap_or_else(current_setting),
@@ -559,7 +561,9 @@ impl NodeView<'_> {
     /// Like `may_retry`, with an exponential backoff for copies.
     fn may_copy(&self) -> Result<(), MonoTime> {
         let doubled = self.memory.jobs_failed.saturating_sub(1).min(8);
-        let pause = JOB_RETRY_DELAY.saturating_mul(1 << doubled).min(MAX_COPY_RETRY_DELAY);
+        let pause = JOB_RETRY_DELAY
+            .saturating_mul(1 << doubled)
+            .min(MAX_COPY_RETRY_DELAY);
         match self.memory.job_failed_at {
             Some(at) if self.now < at.plus(pause) => Err(at.plus(pause)),
             _ => self.may_retry(),

@@ -6,8 +6,8 @@
 
 use super::NodeView;
 use crate::ids::NodeId;
-use crate::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis, UpstreamSlotState};
 use crate::reason::Reason;
+use crate::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState};
 
 /// The remedy for a standby that does not stream, least disruptive first.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Decisions on the lease holder's node. Its server is promoted and kept writable only under a valid lease, and is
 //! fenced otherwise.
 
-use super::{Conf, Decision, Grant, NodeAction, NodeView, unhealthy, sync};
+use super::{Conf, Decision, Grant, NodeAction, NodeView, sync, unhealthy};
 use crate::cluster::SwitchoverPhase;
 use crate::ids::NodeId;
 use crate::reason::Reason;

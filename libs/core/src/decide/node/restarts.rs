@@ -8,7 +8,8 @@ pub(super) fn restart_if_due(view: &NodeView<'_>) -> Option<Decision<NodeAction>
     let rolling = view.state.restart.as_ref()?;
     let is_pending = is_this_nodes_turn(view) && view.memory.restarted_for.as_ref() != Some(&rolling.request);
     // During a pause, the server would not be started again.
-    (is_pending && view.state.pause.is_none()).then(|| Decision::execute("restart-as-ordered", NodeAction::Restart))
+    (is_pending && view.state.pause.is_none())
+        .then(|| Decision::execute("restart-as-ordered", NodeAction::Restart))
 }
 
 /// Returns whether the rolling restart is at this node. A server that was stopped for it is started again, even if the

@@ -127,9 +127,12 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
         (Server::Primary(_), _) => begin_restore(running, false),
         (Server::Down | Server::NoData, _) => match view.may_retry() {
             Err(at) => Decision::idle("restore-failed").recheck_at(at, "try to restore again"),
-            Ok(()) if current.is_some() && view.pg.server == Server::Down => {
-                Decision::execute("start-restored", NodeAction::Start { conf: view.without_upstream() })
-            }
+            Ok(()) if current.is_some() && view.pg.server == Server::Down => Decision::execute(
+                "start-restored",
+                NodeAction::Start {
+                    conf: view.without_upstream(),
+                },
+            ),
             Ok(()) => {
                 let is_previous_round =
                     restored.is_some_and(|restored| restored.round.saturating_add(1) == running.round);
@@ -201,9 +204,8 @@ fn revert_to_old_data(view: &NodeView<'_>, restored: &RestoredData) -> Decision<
                     id: restored.id.clone(),
                 },
             ),
-            Err(at) => {
-                Decision::idle("put-back-failed").recheck_at(at, "retry moving the previous data directory back")
-            }
+            Err(at) => Decision::idle("put-back-failed")
+                .recheck_at(at, "retry moving the previous data directory back"),
         },
         Server::Starting | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
             Decision::execute("stop-to-put-back", NodeAction::Stop)
@@ -216,12 +218,20 @@ fn revert_to_old_data(view: &NodeView<'_>, restored: &RestoredData) -> Decision<
 fn finish_committed_restore(view: &NodeView<'_>, restored: &RestoredData) -> Option<Decision<NodeAction>> {
     let keep = || {
         let id = restored.id.clone();
-        Some(Decision::execute("keep-restored", NodeAction::KeepRestored { id }))
+        Some(Decision::execute(
+            "keep-restored",
+            NodeAction::KeepRestored { id },
+        ))
     };
-    let restored_timeline = view.state.restores.line.map(|restored_timeline| restored_timeline.timeline);
+    let restored_timeline = view
+        .state
+        .restores
+        .line
+        .map(|restored_timeline| restored_timeline.timeline);
     // The server was always started with its recovery target, so only a promotion can have ended recovery.
     let promoted = view.pg.control.is_some_and(|control| {
-        control.state == ControlState::InProduction || restored_timeline.is_some_and(|restored_timeline| control.timeline >= restored_timeline)
+        control.state == ControlState::InProduction
+            || restored_timeline.is_some_and(|restored_timeline| control.timeline >= restored_timeline)
     });
     let is_holder = view.state.holder == Some(view.me);
     match &view.pg.server {

@@ -3,10 +3,10 @@
 
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView, restoring};
-use crate::cluster::{Command, SourceSite, SitePhase};
+use crate::cluster::{Command, SitePhase, SourceSite};
 use crate::ids::NodeId;
-use crate::streaming_diagnosis::UpstreamAnswer;
 use crate::reason::Reason;
+use crate::streaming_diagnosis::UpstreamAnswer;
 use crate::time::WallTime;
 use crate::view::{Server, StandbyView, Upstream};
 use std::time::Duration;
@@ -66,7 +66,12 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     Some(decide_for_server(view, leader, &source_upstream, conf))
 }
 
-fn decide_for_server(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream, conf: Conf) -> Decision<NodeAction> {
+fn decide_for_server(
+    view: &NodeView<'_>,
+    leader: NodeId,
+    source_upstream: &Upstream,
+    conf: Conf,
+) -> Decision<NodeAction> {
     if view.can_reinitialize() {
         return set_aside(source_upstream, super::REINIT_REQUESTED.to_owned());
     }
@@ -211,8 +216,14 @@ fn stream(
     source_upstream: &Upstream,
     standby: &StandbyView,
 ) -> Decision<NodeAction> {
-    if let Some(remedy) = view.pg.not_streaming.as_ref().and_then(not_streaming::insufficient_settings) {
-        return Decision::execute("start-with-the-primarys-settings", NodeAction::Stop).with_reason(remedy.reason());
+    if let Some(remedy) = view
+        .pg
+        .not_streaming
+        .as_ref()
+        .and_then(not_streaming::insufficient_settings)
+    {
+        return Decision::execute("start-with-the-primarys-settings", NodeAction::Stop)
+            .with_reason(remedy.reason());
     }
     let is_leader = leader == view.me;
     if let (true, None, Some(system_id)) = (is_leader, view.state.system_id, view.pg.system_id()) {

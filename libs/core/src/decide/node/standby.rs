@@ -8,7 +8,7 @@
 //! any action (`not_streaming`).
 
 use super::not_streaming::{self, Remedy};
-use super::{Conf, Decision, NodeAction, NodeView, unhealthy, copy_source, recovery_stall, restarts, slots};
+use super::{Conf, Decision, NodeAction, NodeView, copy_source, recovery_stall, restarts, slots, unhealthy};
 use crate::ids::NodeId;
 use crate::pg::{ControlState, Position};
 use crate::reason::Reason;
@@ -141,7 +141,9 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
     if view.memory.rewound {
         return match missing_wal_source(view, holder) {
             _ if pledged => wait_for_the_next_epoch(view),
-            MissingWalSource::From(conf) => Decision::execute("start-to-complete", NodeAction::Start { conf: *conf }),
+            MissingWalSource::From(conf) => {
+                Decision::execute("start-to-complete", NodeAction::Start { conf: *conf })
+            }
             MissingWalSource::Never => reinitialize(
                 view,
                 holder,
@@ -165,7 +167,12 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
         Some(conf) if !pledged && view.memory.lineage == Some(epoch) => {
             Decision::execute("start-and-follow", NodeAction::Start { conf })
         }
-        _ => Decision::execute("start-to-compare", NodeAction::Start { conf: view.without_upstream() }),
+        _ => Decision::execute(
+            "start-to-compare",
+            NodeAction::Start {
+                conf: view.without_upstream(),
+            },
+        ),
     }
 }
 
@@ -173,7 +180,8 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
 fn can_be_rewound(view: &NodeView<'_>) -> bool {
     view.pg.control.is_some_and(|control| {
         let timeline = control.newest_timeline();
-        view.state.timelines_are_distinguishable(view.memory.lineage, timeline)
+        view.state
+            .timelines_are_distinguishable(view.memory.lineage, timeline)
     })
 }
 
@@ -197,9 +205,11 @@ fn missing_wal_source(view: &NodeView<'_>, holder: NodeId) -> MissingWalSource {
         lsn: control.min_recovery,
     });
     match min_recovery.map(|min_recovery| timeline_relation(view, min_recovery)) {
-        Some(TimelineRelation::Compatible) => view.standby_conf(holder).map_or(MissingWalSource::Undetermined, |conf| {
-            MissingWalSource::From(Box::new(with_recovering_name(view, conf)))
-        }),
+        Some(TimelineRelation::Compatible) => view
+            .standby_conf(holder)
+            .map_or(MissingWalSource::Undetermined, |conf| {
+                MissingWalSource::From(Box::new(with_recovering_name(view, conf)))
+            }),
         Some(TimelineRelation::Diverged) => MissingWalSource::Never,
         Some(TimelineRelation::Unknown) | None => MissingWalSource::Undetermined,
     }
@@ -237,8 +247,12 @@ fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
 /// Stops a recovering server whose upstream must change. Until it accepts connections, only a restart can change that.
 fn complete_or_stop(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     match missing_wal_source(view, holder) {
-        MissingWalSource::From(conf) if view.conf.as_ref() == Some(&*conf) => wait_for_startup(view, holder, false),
-        MissingWalSource::From(_) | MissingWalSource::Never => Decision::execute("stop-to-complete", NodeAction::Stop),
+        MissingWalSource::From(conf) if view.conf.as_ref() == Some(&*conf) => {
+            wait_for_startup(view, holder, false)
+        }
+        MissingWalSource::From(_) | MissingWalSource::Never => {
+            Decision::execute("stop-to-complete", NodeAction::Stop)
+        }
         MissingWalSource::Undetermined => Decision::idle("server-starting"),
     }
 }
@@ -303,7 +317,11 @@ fn follow(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
         },
         TimelineRelation::Unknown => {
             let conf = view.without_upstream();
-            if view.conf.as_ref().is_some_and(|current| current.upstream.is_some()) {
+            if view
+                .conf
+                .as_ref()
+                .is_some_and(|current| current.upstream.is_some())
+            {
                 // Stop receiving WAL from the upstream of an older epoch.
                 return Decision::execute(
                     "leave-the-old-primary",
@@ -341,8 +359,14 @@ fn wait_for_history(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction>
 }
 
 fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decision<NodeAction> {
-    if let Some(remedy) = view.pg.not_streaming.as_ref().and_then(not_streaming::insufficient_settings) {
-        return Decision::execute("start-with-the-primarys-settings", NodeAction::Stop).with_reason(remedy.reason());
+    if let Some(remedy) = view
+        .pg
+        .not_streaming
+        .as_ref()
+        .and_then(not_streaming::insufficient_settings)
+    {
+        return Decision::execute("start-with-the-primarys-settings", NodeAction::Stop)
+            .with_reason(remedy.reason());
     }
     if standby
         .receiver
@@ -354,7 +378,9 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
     let waited = view.without_stream_for();
     let name = view.state.name_of(holder);
     // The history was compared when the server began to follow, but it may have received WAL of another timeline since.
-    if let (TimelineRelation::Diverged, Some(source)) = (relation_by_history(view, standby.position), view.upstream(holder)) {
+    if let (TimelineRelation::Diverged, Some(source)) =
+        (relation_by_history(view, standby.position), view.upstream(holder))
+    {
         let reason = Reason::blocked(
             "standby-is-on-the-line",
             format!(
@@ -382,19 +408,27 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
         ),
         "Wait for the standby to connect. The agent is diagnosing the cause.",
     );
-    apply_remedy(view, holder, waited, "not-streaming").unwrap_or_else(|| Decision::wait("not-streaming", reason))
+    apply_remedy(view, holder, waited, "not-streaming")
+        .unwrap_or_else(|| Decision::wait("not-streaming", reason))
 }
 
 /// Returns the decision for a diagnosed cause, if there is one. Only a persistent problem leads to a restart or a
 /// reinitialization.
-fn apply_remedy(view: &NodeView<'_>, holder: NodeId, waited: Duration, rule: &str) -> Option<Decision<NodeAction>> {
+fn apply_remedy(
+    view: &NodeView<'_>,
+    holder: NodeId,
+    waited: Duration,
+    rule: &str,
+) -> Option<Decision<NodeAction>> {
     let remedy = not_streaming::remedy(view, holder)?;
     let has_persisted = waited > REMEDY_DELAY;
     Some(match remedy {
         Remedy::Restart(reason) if has_persisted => {
             Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason)
         }
-        Remedy::Reinitialize(reason) if has_persisted => reinitialize(view, holder, &reason.found).with_reason(reason),
+        Remedy::Reinitialize(reason) if has_persisted => {
+            reinitialize(view, holder, &reason.found).with_reason(reason)
+        }
         remedy => Decision::wait(rule, remedy.reason()),
     })
 }
@@ -441,10 +475,14 @@ fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decis
         "Wait for replay to finish. Until then, the server accepts no connections and confirms no commits.",
     );
     let is_stalled = diagnosis.replays.is_none() || unmoved > REPLAY_STALL_THRESHOLD;
-    let remedy_decision = is_stalled.then(|| apply_remedy(view, holder, unmoved, RULE)).flatten();
+    let remedy_decision = is_stalled
+        .then(|| apply_remedy(view, holder, unmoved, RULE))
+        .flatten();
     match remedy_decision {
         // A pledged node takes no action, so that its reported position stays valid.
-        Some(remedy_decision) if remedy_decision.actions.is_empty() || !pledged => remedy_decision.with_reason(progress),
+        Some(remedy_decision) if remedy_decision.actions.is_empty() || !pledged => {
+            remedy_decision.with_reason(progress)
+        }
         _ => Decision::wait(RULE, progress),
     }
 }

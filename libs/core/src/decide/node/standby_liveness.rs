@@ -52,7 +52,11 @@ impl NodeMemory {
         presence.silent.clear();
         for (node, _) in state.data_members() {
             let streaming = primary.standbys.iter().filter(|standby| standby.streaming);
-            let connections = streaming.filter(|standby| state.parse_application_name(node, &standby.application_name).is_some());
+            let connections = streaming.filter(|standby| {
+                state
+                    .parse_application_name(node, &standby.application_name)
+                    .is_some()
+            });
             let Some(flush) = connections.map(|standby| standby.flush).max() else {
                 continue;
             };

@@ -29,7 +29,8 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
         return Err("no other node has a running server".to_owned());
     }
     let reserve = view.state.settings.disk_reserve_bytes;
-    let is_eligible = |node: NodeId| view.state.is_auto_promotable(node) && !view.state.maintenance.contains(&node);
+    let is_eligible =
+        |node: NodeId| view.state.is_auto_promotable(node) && !view.state.maintenance.contains(&node);
     let is_healthy = |report: &NodeReport| {
         report
             .pg

@@ -13,11 +13,11 @@ use super::successor::successor;
 use super::{Decision, NodeAction, NodeView};
 use crate::cluster::{Command, Switchover, SwitchoverPhase};
 use crate::ids::RequestId;
+use crate::probe_results::{CRASH_LOOP_THRESHOLD, CRASH_WINDOW_MS, ProbeResults};
 use crate::reason::Reason;
 use crate::time::WallTime;
 use crate::units::Size;
 use crate::view::Server;
-use crate::probe_results::{CRASH_LOOP_THRESHOLD, CRASH_WINDOW_MS, ProbeResults};
 use std::time::Duration;
 
 /// The checks whose failure is a health problem of the node.
@@ -112,7 +112,9 @@ pub(super) fn switch_over_if_disk_full(view: &NodeView<'_>) -> Option<NodeAction
 pub(super) fn restart_delay(probes: &ProbeResults) -> Option<Duration> {
     let ago = Duration::from_millis(probes.crashed_ms_ago?);
     let extra_crashes = probes.crashes.checked_sub(CRASH_LOOP_THRESHOLD)?;
-    let pause = INITIAL_RESTART_DELAY.saturating_mul(1 << extra_crashes.min(8)).min(MAX_RESTART_DELAY);
+    let pause = INITIAL_RESTART_DELAY
+        .saturating_mul(1 << extra_crashes.min(8))
+        .min(MAX_RESTART_DELAY);
     pause.checked_sub(ago).filter(|left| !left.is_zero())
 }
 

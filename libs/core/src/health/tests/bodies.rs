@@ -190,7 +190,10 @@ fn exports_patroni_metrics_on_request() {
         let expected = [Some(on_primary.to_owned()), Some(on_standby.to_owned())];
         assert_eq!(found, expected, "{name}");
     }
-    assert_eq!(respond("/metrics", "compat=x", &primary_snapshot(), NOW).status, 400);
+    assert_eq!(
+        respond("/metrics", "compat=x", &primary_snapshot(), NOW).status,
+        400
+    );
 }
 
 #[test]

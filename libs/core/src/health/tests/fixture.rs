@@ -219,7 +219,11 @@ pub(super) fn standby_snapshot() -> HealthSnapshot {
     snapshot(N2, Server::Standby(standby_view()))
 }
 
-pub(super) fn http_get(request: &str, snapshot: &HealthSnapshot, now: RequestTime) -> (u16, serde_json::Value) {
+pub(super) fn http_get(
+    request: &str,
+    snapshot: &HealthSnapshot,
+    now: RequestTime,
+) -> (u16, serde_json::Value) {
     let (path, query) = request.split_once('?').unwrap_or((request, ""));
     let answer = respond(path, query, snapshot, now);
     (answer.status, serde_json::from_str(&answer.body).expect("JSON"))

@@ -1,8 +1,8 @@
 //! Tests of the status codes of the health endpoints.
 
 mod bodies;
-mod interruptions;
 mod fixture;
+mod interruptions;
 mod safety;
 
 use crate::cluster::Pause;
@@ -82,7 +82,10 @@ fn status_codes_of_asynchronous_standby() {
 #[test]
 fn primary_fails_from_last_tenth_of_lease() {
     let lease = Duration::from_secs(2);
-    assert_eq!(http_get("/primary", &primary_snapshot(), later(lease * 8 / 10)).0, 200);
+    assert_eq!(
+        http_get("/primary", &primary_snapshot(), later(lease * 8 / 10)).0,
+        200
+    );
     assert_primary_fails(&primary_snapshot(), later(lease * 9 / 10), "lease-is-held");
     assert_primary_fails(&primary_snapshot(), later(lease * 100), "lease-is-held");
 }
@@ -99,7 +102,11 @@ fn primary_fails_when_either_clock_expires() {
             ..NOW.reading
         },
     ] {
-        assert_primary_fails(&primary_snapshot(), RequestTime { reading, ..NOW }, "lease-is-held");
+        assert_primary_fails(
+            &primary_snapshot(),
+            RequestTime { reading, ..NOW },
+            "lease-is-held",
+        );
     }
 }
 

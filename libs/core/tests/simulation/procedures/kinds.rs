@@ -4,9 +4,9 @@ use crate::clock::MS;
 use crate::raft::{id, index};
 use crate::world::World;
 use agent_core::cluster::{
-    Cause, ClusterState, Command, JobCommand, JobKind, SourceSite, PlannedSwitchover, RestartCommand, RestoreCommand,
+    Cause, ClusterState, Command, JobCommand, JobKind, PlannedSwitchover, RestartCommand, RestoreCommand,
     RestorePhase, RestorePoint, RestoreTarget, Rollout, RolloutCommand, RolloutPhase, SiteCommand, SitePhase,
-    TransferMode, UpgradeCommand, UpgradeRequest, UpgradePhase,
+    SourceSite, TransferMode, UpgradeCommand, UpgradePhase, UpgradeRequest,
 };
 use agent_core::time::WallTime;
 use std::collections::BTreeMap;

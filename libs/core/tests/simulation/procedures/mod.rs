@@ -13,9 +13,9 @@ mod scenario;
 pub use scenario::Scenario;
 
 use crate::clock::MS;
+use crate::coverage::CoverageTotals;
 use crate::plan::Plan;
 use crate::rng::Rng;
-use crate::coverage::CoverageTotals;
 use crate::tasks::Defect;
 use crate::world::World;
 use agent_core::cluster::{ProcedureControl, SyncMode};

@@ -285,7 +285,8 @@ impl World {
             self.coverage
                 .count("the others served while the killed primary was down");
         } else if lasted >= SHORTEST_OUTAGE && !serves && self.depends_on(&outage) {
-            self.coverage.count("the cluster had to wait for the killed primary");
+            self.coverage
+                .count("the cluster had to wait for the killed primary");
         } else if lasted >= LONGEST_OUTAGE {
             let why = self.convergence_blocker();
             let paused = self.effects.pooler_paused;

@@ -111,7 +111,8 @@ impl World {
         let recording = self.is_recording(node);
         let client = &mut self.tasks(node).pooler;
         let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
-            upgrade.new_cluster_admission().refused.is_none() && client.new_cluster_serves == Some(upgrade.new_turn)
+            upgrade.new_cluster_admission().refused.is_none()
+                && client.new_cluster_serves == Some(upgrade.new_turn)
         });
         if recording || client.hold.is_some() || !(state.accepts_clients() || moved) {
             return;

@@ -93,12 +93,14 @@ impl World {
                 epoch,
                 node: crate::raft::id(node),
             },
-            RolloutAction::CleanUp(step) if !self.step_is_applied(node, rollout, step) => RolloutCommand::Cleaned {
-                id,
-                step,
-                epoch,
-                left: String::new(),
-            },
+            RolloutAction::CleanUp(step) if !self.step_is_applied(node, rollout, step) => {
+                RolloutCommand::Cleaned {
+                    id,
+                    step,
+                    epoch,
+                    left: String::new(),
+                }
+            }
             RolloutAction::Execute(step) | RolloutAction::CleanUp(step) | RolloutAction::Undo(step) => {
                 let applied = next != RolloutAction::Undo(step);
                 let report = StepReport::default();
@@ -174,7 +176,9 @@ impl World {
             done.filter(|rollout| rollout.phase == RolloutPhase::Done),
             state.holder,
         ) {
-            (Some(rollout), Some(holder)) => self.applied_steps(index(holder), rollout) == rollout.next_index(),
+            (Some(rollout), Some(holder)) => {
+                self.applied_steps(index(holder), rollout) == rollout.next_index()
+            }
             _ => true,
         }
     }

@@ -5,7 +5,7 @@ use crate::clock::{MS, Time};
 use crate::postgres::RunState;
 use crate::raft::id;
 use crate::world::World;
-use agent_core::cluster::{ClusterState, Command, JobRun, JobCommand, JobOutcome, JobRecord};
+use agent_core::cluster::{ClusterState, Command, JobCommand, JobOutcome, JobRecord, JobRun};
 use agent_core::decide::cluster::{REPORT_MAX_AGE, is_reported};
 use agent_core::view::ArchiveReport;
 
@@ -67,7 +67,8 @@ impl World {
         let Some(job) = &mut runner.running else {
             let mut job_runs = state.duties.running.values();
             let assigned = |job_run: &&JobRun| {
-                (job_run.node, job_run.incarnation) == (id(node), incarnation) && !runner.started.contains(&job_run.id)
+                (job_run.node, job_run.incarnation) == (id(node), incarnation)
+                    && !runner.started.contains(&job_run.id)
             };
             if let Some(job_run) = job_runs.find(assigned) {
                 runner.started.push(job_run.id.clone());

@@ -6,9 +6,9 @@ use crate::postgres::{Data, RunState, SYSTEM};
 use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::ClusterState;
-use agent_core::site_handover::{RemoteServer, RemoteState, may_promote};
-use agent_core::streaming_diagnosis::{UpstreamAnswer, StreamingDiagnosis};
 use agent_core::pg::{ControlState, Lsn};
+use agent_core::site_handover::{RemoteServer, RemoteState, may_promote};
+use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
 
 /// A pseudo node index that represents the source cluster.
 pub const SOURCE: usize = usize::MAX;
@@ -38,7 +38,10 @@ impl World {
         let all = || (0..self.nodes.len()).filter_map(|node| self.usable_data(node));
         let furthest = all().max_by_key(|data| self.wal.position(data.position));
         let furthest = furthest.expect("a node has data");
-        let timeline = all().map(|data| data.newest_timeline).fold(state.timeline.0, u32::max) + 1;
+        let timeline = all()
+            .map(|data| data.newest_timeline)
+            .fold(state.timeline.0, u32::max)
+            + 1;
         let place = WalPoint {
             branch: self.wal.begin(timeline, Some(furthest.position)),
             lsn: furthest.position.lsn + 100,
@@ -75,8 +78,12 @@ impl World {
         let server = &self.nodes[node].server;
         let connects = server.streams_from_source || self.has_replayed_all(node);
         let end = self.source_cluster_data().map(|data| data.position);
-        let end =
-            end.filter(|end| connects && server.position().is_some_and(|local| self.wal.contains(*end, local)));
+        let end = end.filter(|end| {
+            connects
+                && server
+                    .position()
+                    .is_some_and(|local| self.wal.contains(*end, local))
+        });
         self.nodes[node].server.streams_from_source = end.is_some();
         if let Some(end) = end {
             self.receive_wal(node, end);

@@ -93,7 +93,9 @@ impl World {
             .is_some_and(|since| now - since >= deadline);
         let request = preparer.switchover.request.clone();
         match preparer.stage {
-            Stage::Checkpoint { .. } if server.run != RunState::Primary => Stage::Abort("the checkpoint failed"),
+            Stage::Checkpoint { .. } if server.run != RunState::Primary => {
+                Stage::Abort("the checkpoint failed")
+            }
             Stage::Checkpoint { began, until } if now >= until.max(server.hung_until) => {
                 preparer.rehearsing_since.get_or_insert(now);
                 let mark = server.position().map_or(0, |place| place.lsn);
@@ -161,7 +163,12 @@ impl World {
         };
         let has_replayed = |member: &NodeId| {
             let mut senders = primary.standbys.iter();
-            senders.any(|it| it.replay.0 >= mark && state.parse_application_name(*member, &it.application_name).is_some())
+            senders.any(|it| {
+                it.replay.0 >= mark
+                    && state
+                        .parse_application_name(*member, &it.application_name)
+                        .is_some()
+            })
         };
         let enough = state
             .sync_rule()

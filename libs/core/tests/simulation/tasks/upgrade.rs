@@ -8,7 +8,7 @@ use crate::clock::{MS, Time};
 use crate::postgres::RunState;
 use crate::raft::id;
 use crate::world::World;
-use agent_core::cluster::{ClusterState, Command, Upgrade, UpgradeCommand, UpgradeRequest, UpgradePhase};
+use agent_core::cluster::{ClusterState, Command, Upgrade, UpgradeCommand, UpgradePhase, UpgradeRequest};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use std::collections::BTreeSet;
 

@@ -139,7 +139,11 @@ pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
         index.extend((run.path.len() as u16).to_le_bytes());
         index.extend(run.path.as_bytes());
         index.extend(run.file_bytes.to_le_bytes());
-        for word in [run.first_block, run.offset.unwrap_or(ZEROS), run.digests.len() as u32] {
+        for word in [
+            run.first_block,
+            run.offset.unwrap_or(ZEROS),
+            run.digests.len() as u32,
+        ] {
             index.extend(word.to_le_bytes());
         }
         for digest in &run.digests {
@@ -166,7 +170,8 @@ pub(super) fn decode(mut index: &[u8], part_bytes: u64) -> Option<Vec<Run>> {
             offset: (offset != ZEROS).then_some(offset),
             digests: (0..count).map(|_| Digest::decode(input)).collect::<Option<_>>()?,
         };
-        let is_in_file = count > 0 && u64::from(first_block.checked_add(count)?) <= file_bytes.div_ceil(BLOCK);
+        let is_in_file =
+            count > 0 && u64::from(first_block.checked_add(count)?) <= file_bytes.div_ceil(BLOCK);
         if !is_in_file || run.part_range().is_some_and(|range| range.end > part_bytes) {
             return None;
         }
@@ -205,6 +210,11 @@ pub(super) fn read_all<'a>(
 ) -> impl Stream<Item = Result<(usize, Vec<Run>), Error>> + Send + 'a {
     numbers.retain(|number| parts[*number].exists());
     stream::iter(numbers)
-        .map(move |number| async move { Ok((number, read(repository, incarnation, id, number, &parts[number]).await?)) })
+        .map(move |number| async move {
+            Ok((
+                number,
+                read(repository, incarnation, id, number, &parts[number]).await?,
+            ))
+        })
         .buffered(CONCURRENCY)
 }

@@ -81,7 +81,10 @@ impl BlockMap {
     }
 
     /// Returns the number of blocks in each file of `backup`.
-    async fn block_counts(repository: &Repository, backup: &BackupMetadata) -> Result<HashMap<Box<str>, u64>, Error> {
+    async fn block_counts(
+        repository: &Repository,
+        backup: &BackupMetadata,
+    ) -> Result<HashMap<Box<str>, u64>, Error> {
         let items = file_list::read(repository, backup).await?.into_iter();
         let files = items.filter_map(|item| match item.kind {
             ItemKind::File { bytes, .. } => Some((item.path.into(), bytes.div_ceil(BLOCK))),

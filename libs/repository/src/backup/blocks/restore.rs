@@ -5,12 +5,12 @@ use super::file_list::{self, Item, ItemKind};
 use super::index::{self, Run};
 use super::{BLOCK, MANIFEST};
 use crate::backup::backup_metadata::{BackupMetadata, manifest_of};
-use crate::error::Error;
 use crate::backup::incremental;
-use crate::format::layout::IncarnationKey;
-use crate::restore::delta_restore::{CONTROL_FILE, NEXT_CONTROL_FILE};
 use crate::backup::part_reader::{self, PartReader};
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
+use crate::restore::delta_restore::{CONTROL_FILE, NEXT_CONTROL_FILE};
 use crate::restore::tablespaces;
 use crate::restore::{Destination, RestoreStats};
 use futures::{StreamExt, TryStreamExt};
@@ -115,7 +115,12 @@ pub(crate) async fn restore(
     let manifest = manifest_of(repository, last).await?;
     done.bytes += manifest.len() as u64;
     let is_server_incremental = last.parent.is_some() && !last.is_packed();
-    let parent = chain.iter().rev().nth(1).filter(|_| is_server_incremental).cloned();
+    let parent = chain
+        .iter()
+        .rev()
+        .nth(1)
+        .filter(|_| is_server_incremental)
+        .cloned();
     disk.run(move |disk| {
         os_account::write(disk.target_dir.join(MANIFEST), manifest)?;
         if let Some(parent) = &parent {

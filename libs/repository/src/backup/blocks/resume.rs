@@ -4,8 +4,8 @@
 //! and it deletes nothing. If the earlier writer is still running, one of the two fails on an existing object name.
 
 use crate::backup::backup_metadata::{Part, readable_backups};
-use crate::format::envelope::Header;
 use crate::error::Error;
+use crate::format::envelope::Header;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -67,11 +67,15 @@ async fn resumable(
         stored_bytes.get_or_insert_with(|| listed.iter().map(|object| object.bytes).sum());
         let keys: BTreeSet<String> = listed.into_iter().map(|object| object.key).collect();
         // These objects can be written only once, so a backup that has any of them cannot be resumed.
-        let is_closed = [incarnation.manifest(id), incarnation.files(id), incarnation.backup(id)]
-            .iter()
-            .any(|key| keys.contains(key));
-        let is_expiring =
-            repository.exists(&incarnation.tombstone(id)).await? || repository.exists(&incarnation.deletion_marker(id)).await?;
+        let is_closed = [
+            incarnation.manifest(id),
+            incarnation.files(id),
+            incarnation.backup(id),
+        ]
+        .iter()
+        .any(|key| keys.contains(key));
+        let is_expiring = repository.exists(&incarnation.tombstone(id)).await?
+            || repository.exists(&incarnation.deletion_marker(id)).await?;
         if !is_recent || is_closed || is_expiring {
             return Ok(None);
         }

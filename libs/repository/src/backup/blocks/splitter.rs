@@ -69,7 +69,10 @@ impl Splitter {
         if self.buffer.is_empty() && self.runs.is_empty() {
             return;
         }
-        let mut next = self.spare_buffers.pop().unwrap_or_else(|| Vec::with_capacity(PART_BYTES));
+        let mut next = self
+            .spare_buffers
+            .pop()
+            .unwrap_or_else(|| Vec::with_capacity(PART_BYTES));
         next.clear();
         self.finished.push_back(FinishedPart {
             content: std::mem::replace(&mut self.buffer, next),
@@ -113,7 +116,9 @@ impl Splitter {
             match file.stored_digests.get(block as usize) {
                 Some(stored_digests) if stored_digests.hash == digest.hash => self.buffer.truncate(start),
                 // The same page from another node. Only hint bits and unused space differ.
-                Some(stored_digests) if stored_digests.version != 0 && stored_digests.version == digest.version => {
+                Some(stored_digests)
+                    if stored_digests.version != 0 && stored_digests.version == digest.version =>
+                {
                     file.combined = true;
                     self.buffer.truncate(start);
                 }
@@ -152,7 +157,8 @@ impl Visitor for Splitter {
                     is_main_fork: relation_file::parse(&path).is_some_and(|file| file.is_main_fork),
                     path,
                     bytes: entry.bytes,
-                    stored_digests: stored_digests.map_err(|error| format!("could not read the block hashes: {error}"))?,
+                    stored_digests: stored_digests
+                        .map_err(|error| format!("could not read the block hashes: {error}"))?,
                     combined: false,
                     received: 0,
                     pending: 0,

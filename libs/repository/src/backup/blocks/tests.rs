@@ -1,15 +1,15 @@
 //! Backs up a model of a data directory, and compares each restore with it.
 
 use super::{Seed, find_interrupted};
-use crate::backup::{BackupIdentity, BackupWriter, BlockReuse};
 use crate::backup::backup_metadata::{BackupMetadata, backups, chain};
-use crate::format::codec::Codec;
-use crate::config::RepositoryConfig;
 use crate::backup::control_file::ControlCheck;
 use crate::backup::control_file::tests::control_file;
+use crate::backup::tar::tests::entry;
+use crate::backup::{BackupIdentity, BackupWriter, BlockReuse};
+use crate::config::RepositoryConfig;
+use crate::format::codec::Codec;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::backup::tar::tests::entry;
 use crate::restore::{Destination, RestoreStats, restore};
 use crate::verify::verify;
 use agent_core::pg::SystemId;
@@ -229,7 +229,10 @@ async fn every_backup_of_a_random_history_restores_exactly() {
     for (codec, encrypted) in [(Codec::Zstd, true), (Codec::Lz4, false), (Codec::None, true)] {
         let fixture = Fixture::new(codec, encrypted).await;
         let mut data = data(100);
-        let mut history = vec![(fixture.back_up_with_defaults("0", None, &data).await, data.clone())];
+        let mut history = vec![(
+            fixture.back_up_with_defaults("0", None, &data).await,
+            data.clone(),
+        )];
         for step in 1..15 {
             for _ in 0..4 {
                 let path = format!("base/1/{}", 100 + random(4));
@@ -246,14 +249,19 @@ async fn every_backup_of_a_random_history_restores_exactly() {
             }
             let parent = (step - 1).to_string();
             history.push((
-                fixture.back_up_with_defaults(&step.to_string(), Some(&parent), &data).await,
+                fixture
+                    .back_up_with_defaults(&step.to_string(), Some(&parent), &data)
+                    .await,
                 data.clone(),
             ));
         }
         for (backup, expected) in &history {
             fixture.assert_restores_to(backup, expected).await;
             let (other, expected) = &history[random(15) as usize];
-            let (found, _) = fixture.restore(other, "delta", true, None).await.expect("restores");
+            let (found, _) = fixture
+                .restore(other, "delta", true, None)
+                .await
+                .expect("restores");
             assert!(found == *expected, "delta restore of {} differs", other.id);
         }
     }
@@ -332,7 +340,9 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
         .expect("table")
         .extend([vec![0; 2 * PAGE], page(99, 800)].concat());
     fixture.assert_restores_to(&next, &expected).await;
-    let last = fixture.back_up_with_defaults("last", Some("next"), &expected).await;
+    let last = fixture
+        .back_up_with_defaults("last", Some("next"), &expected)
+        .await;
     assert_eq!(last.bytes, 6, "only the label differs");
     fixture.assert_restores_to(&last, &expected).await;
 }
@@ -343,7 +353,10 @@ async fn delta_and_seeded_restores_read_only_changed_frames() {
         let fixture = Fixture::new(Codec::Zstd, encrypted).await;
         let expected = data(400);
         let full = fixture.back_up_with_defaults("full", None, &expected).await;
-        fixture.restore(&full, "old", false, None).await.expect("restores");
+        fixture
+            .restore(&full, "old", false, None)
+            .await
+            .expect("restores");
         // Any read of the middle of the part now fails.
         let part = fixture.object(&fixture.line.part("full", 0));
         let mut object = fs::read(&part).expect("part");
@@ -376,7 +389,10 @@ async fn an_interrupted_restore_continues() {
     let fixture = Fixture::new(Codec::None, false).await;
     let expected = data(2500);
     let full = fixture.back_up_with_defaults("full", None, &expected).await;
-    let (part, moved) = (fixture.object(&fixture.line.part("full", 1)), fixture.path("away"));
+    let (part, moved) = (
+        fixture.object(&fixture.line.part("full", 1)),
+        fixture.path("away"),
+    );
     let into = &fixture.path("data");
     fs::create_dir(into).expect("directory");
     let destination = Destination {
@@ -428,7 +444,9 @@ async fn an_interrupted_backup_continues_with_current_content() {
     fs::create_dir_all(leftover.parent().expect("a parent")).expect("creates");
     fs::write(&leftover, "").expect("writes");
     let repositories = std::slice::from_ref(&fixture.repository);
-    let found = find_interrupted(repositories, &fixture.line, 0).await.expect("lists");
+    let found = find_interrupted(repositories, &fixture.line, 0)
+        .await
+        .expect("lists");
     assert_eq!(
         find_interrupted(repositories, &fixture.line, i64::MAX)
             .await
@@ -450,7 +468,9 @@ async fn an_interrupted_backup_continues_with_current_content() {
     fixture.assert_restores_to(&resumed, &data).await;
     assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
     assert_eq!(
-        find_interrupted(repositories, &fixture.line, 0).await.expect("lists"),
+        find_interrupted(repositories, &fixture.line, 0)
+            .await
+            .expect("lists"),
         None
     );
 
@@ -506,7 +526,9 @@ async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
 
     // Earlier releases stored the file unchecked.
     fixture.back_up_with_defaults("old-full", None, &torn).await;
-    fixture.back_up_with_defaults("old-next", Some("full"), &torn).await;
+    fixture
+        .back_up_with_defaults("old-next", Some("full"), &torn)
+        .await;
     assert_eq!(
         fixture.damaged_backup_keys().await,
         ["old-full", "old-next"].map(|id| fixture.line.backup(id))

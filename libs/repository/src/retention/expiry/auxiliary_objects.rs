@@ -13,13 +13,13 @@
 use super::sweep::Sweeper;
 use super::{ABANDONED_BACKUP_MS, RetentionSnapshot};
 use crate::dump::{Dump, dumps};
-use crate::format::envelope::{Kind, hash};
 use crate::error::Error;
+use crate::format::envelope::{Kind, hash};
 use crate::format::keys::is_key_of;
 use crate::format::layout::IncarnationKey;
-use crate::retention::pins::drills;
 use crate::repository::Repository;
 use crate::retention::RetentionPolicy;
+use crate::retention::pins::drills;
 use crate::store::ListedObject;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,7 +78,10 @@ pub(super) struct AuxiliaryObjects {
 }
 
 impl AuxiliaryObjects {
-    pub(super) async fn load(repository: &Repository, incarnation: &IncarnationKey) -> Result<AuxiliaryObjects, Error> {
+    pub(super) async fn load(
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+    ) -> Result<AuxiliaryObjects, Error> {
         let backups: BTreeMap<String, String> = drills(repository, incarnation)
             .await?
             .into_iter()
@@ -106,7 +109,13 @@ impl AuxiliaryObjects {
     }
 
     /// Returns the items that `policy` expires. `snapshot` provides the existing backups.
-    pub(super) fn expiring(&self, incarnation: &IncarnationKey, snapshot: &RetentionSnapshot, policy: &RetentionPolicy, now_ms: i64) -> Vec<ExpiringItem> {
+    pub(super) fn expiring(
+        &self,
+        incarnation: &IncarnationKey,
+        snapshot: &RetentionSnapshot,
+        policy: &RetentionPolicy,
+        now_ms: i64,
+    ) -> Vec<ExpiringItem> {
         let backups: BTreeSet<&str> = snapshot.backups.iter().map(|entry| entry.id.as_str()).collect();
         let older = |age_ms: i64| {
             let since = now_ms.saturating_sub(age_ms);
@@ -159,11 +168,17 @@ impl AuxiliaryObjects {
         for (id, objects) in objects {
             let dump = self.dumps.iter().find(|dump| dump.id == id);
             let (sort, is_expired) = match dump {
-                Some(dump) => (AuxiliaryKind::Dump, dump.keep_until_ms.is_some_and(|until| until < now_ms)),
+                Some(dump) => (
+                    AuxiliaryKind::Dump,
+                    dump.keep_until_ms.is_some_and(|until| until < now_ms),
+                ),
                 None => {
                     let newest = objects.iter().map(|listed| listed.modified_ms).max();
                     let since = now_ms.saturating_sub(ABANDONED_BACKUP_MS);
-                    (AuxiliaryKind::UnfinishedDump, newest.is_some_and(|newest| newest < since))
+                    (
+                        AuxiliaryKind::UnfinishedDump,
+                        newest.is_some_and(|newest| newest < since),
+                    )
                 }
             };
             if !is_expired {
@@ -247,7 +262,11 @@ impl AuxiliaryObjects {
 
 async fn delete_data_keys(sweeper: &mut Sweeper<'_>, id: Option<&str>) -> Result<(), Error> {
     let Some(id) = id else { return Ok(()) };
-    let keys = sweeper.repository.list(&sweeper.incarnation.keys()).await?.into_iter();
+    let keys = sweeper
+        .repository
+        .list(&sweeper.incarnation.keys())
+        .await?
+        .into_iter();
     let matching = keys.map(|listed| listed.key).filter(|key| is_key_of(key, id));
     sweeper.delete_all(matching.collect()).await
 }
@@ -256,9 +275,9 @@ async fn delete_data_keys(sweeper: &mut Sweeper<'_>, id: Option<&str>) -> Result
 mod tests {
     use super::*;
     use crate::dump::DumpWriter;
+    use crate::retention::RetentionPeriod;
     use crate::retention::expiry::{ExpiryReport, expire};
     use crate::store::faulty_store::{FaultyStore, keys};
-    use crate::retention::RetentionPeriod;
     use agent_core::pg::SystemId;
     use object_store::ObjectStore;
     use object_store::memory::InMemory;
@@ -391,7 +410,10 @@ mod tests {
                 .iter()
                 .all(|gone| !key.contains(gone))
         });
-        assert_eq!(remaining, expected, "only the items and their data keys are deleted");
+        assert_eq!(
+            remaining, expected,
+            "only the items and their data keys are deleted"
+        );
     }
 
     #[tokio::test]
@@ -410,7 +432,9 @@ mod tests {
                 run(&repository, in_days(366), false).await.expect("marks");
                 let victim = open(FaultyStore::crashing_after(&inner, calls + 2, effect)).await;
                 let swept = run(&victim, in_days(368), false).await;
-                let remaining = crate::dump::dumps(&repository, &incarnation()).await.expect("lists");
+                let remaining = crate::dump::dumps(&repository, &incarnation())
+                    .await
+                    .expect("lists");
                 for dump in &remaining {
                     let read = crate::dump::read_dump(&repository, dump, |_| Ok(())).await;
                     assert!(read.is_ok(), "killed at {calls}: {} is incomplete", dump.id);

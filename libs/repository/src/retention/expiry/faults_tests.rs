@@ -1,14 +1,14 @@
 //! Tests retention under crashes at any store call, concurrent runs, and races with pins and new backups.
 
 use super::*;
-use crate::backup::{BackupIdentity, BackupWriter};
 use crate::backup::backup_metadata::{BackupMetadata, backups};
+use crate::backup::tar;
+use crate::backup::{BackupIdentity, BackupWriter};
 use crate::format::envelope::Kind;
+use crate::retention::RetentionPeriod;
+use crate::retention::pins::{Pin, pin, pins, unpin};
 use crate::store::faulty_store::{FaultyStore, keys};
 use crate::wal::inventory::inventory;
-use crate::retention::pins::{Pin, pin, pins, unpin};
-use crate::retention::RetentionPeriod;
-use crate::backup::tar;
 use crate::wal::wal_name::Segment;
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use object_store::ObjectStore;
@@ -174,9 +174,17 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
     let before = keys(&inner).await;
-    let preview = expire_with_progress(&repository, &incarnation(), &policy(1), days_from_now(3), &[], true, &|_| {})
-        .await
-        .expect("previews");
+    let preview = expire_with_progress(
+        &repository,
+        &incarnation(),
+        &policy(1),
+        days_from_now(3),
+        &[],
+        true,
+        &|_| {},
+    )
+    .await
+    .expect("previews");
     assert_eq!(keys(&inner).await, before, "a preview changes nothing");
     let names: Vec<&str> = preview.going.iter().map(|going| going.backup.as_str()).collect();
     assert_eq!(names, ["f1", "i1", "f2", "debris"]);
@@ -194,7 +202,13 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
     let first = run(&repository, days_from_now(3)).await.expect("runs");
     assert_eq!(first.deleted, DeletionSummary::default());
     assert_eq!(assert_restorable(&repository, "marked").await.len(), 4);
-    assert_eq!(deletion_due_times(&repository, &incarnation()).await.expect("lists").len(), 4);
+    assert_eq!(
+        deletion_due_times(&repository, &incarnation())
+            .await
+            .expect("lists")
+            .len(),
+        4
+    );
     let early = run(&repository, days_from_now(3) + DAY / 2).await.expect("runs");
     assert_eq!(early.deleted, DeletionSummary::default());
     let second = run(&repository, days_from_now(5)).await.expect("runs");
@@ -225,22 +239,34 @@ async fn pin_during_grace_keeps_backup_and_its_parent() {
         reason: "audit".to_owned(),
         at_ms: 0,
     };
-    pin(&repository, &incarnation(), &new_pin).await.expect("is pinned");
+    pin(&repository, &incarnation(), &new_pin)
+        .await
+        .expect("is pinned");
     let swept = run(&repository, days_from_now(5)).await.expect("sweeps");
     assert_eq!(swept.deleted.backups, ["debris", "f2"]);
     assert_eq!(swept.rescued, ["f1", "i1"]);
     assert_eq!(assert_restorable(&repository, "pinned").await.len(), 3);
     assert_eq!(
-        unpin(&repository, &incarnation(), "i1", true).await.expect("lists"),
+        unpin(&repository, &incarnation(), "i1", true)
+            .await
+            .expect("lists"),
         0,
         "no hold"
     );
-    assert_eq!(unpin(&repository, &incarnation(), "i1", false).await.expect("lists"), 1);
+    assert_eq!(
+        unpin(&repository, &incarnation(), "i1", false)
+            .await
+            .expect("lists"),
+        1
+    );
     let again = run(&repository, days_from_now(7)).await.expect("marks");
     assert_eq!(again.deleted.backups, [""; 0], "a new grace begins");
     run(&repository, days_from_now(9)).await.expect("sweeps");
     assert_eq!(assert_restorable(&repository, "swept").await.len(), 1);
-    assert!(pin(&repository, &incarnation(), &new_pin).await.is_err(), "it is gone");
+    assert!(
+        pin(&repository, &incarnation(), &new_pin).await.is_err(),
+        "it is gone"
+    );
 }
 
 #[tokio::test]
@@ -252,7 +278,12 @@ async fn keeps_only_backups_with_successful_drills() {
             "id": id, "node": "n2", "succeeded": succeeded, "backup": backup, "began_unix_ms": 7, "timeline": 1,
         });
         repository
-            .create_json(format!("{}/drills/{id}", incarnation()), Kind::Mark, id, &evidence)
+            .create_json(
+                format!("{}/drills/{id}", incarnation()),
+                Kind::Mark,
+                id,
+                &evidence,
+            )
             .await
             .expect("is written");
     }

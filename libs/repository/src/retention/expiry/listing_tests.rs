@@ -29,9 +29,10 @@ async fn lists_only_needed_wal_directories() {
         back_up(&repository, id, segment, None).await.expect("is made");
     }
 
-    let (snapshot, _) = RetentionSnapshot::evaluate(&repository, &incarnation(), &[], &policy(0), days_from_now(3))
-        .await
-        .expect("lists");
+    let (snapshot, _) =
+        RetentionSnapshot::evaluate(&repository, &incarnation(), &[], &policy(0), days_from_now(3))
+            .await
+            .expect("lists");
     let mut listed: Vec<u64> = snapshot.inventory.segments[&TimelineId(1)]
         .iter()
         .map(|it| it / SEGMENTS_PER_DIR)
@@ -39,13 +40,21 @@ async fn lists_only_needed_wal_directories() {
     listed.dedup();
     assert_eq!(listed, [0, 1, 2, 7]);
     assert!(
-        snapshot.unlisted
+        snapshot
+            .unlisted
             .may_have(&snapshot.inventory, TimelineId(1), 4 * SEGMENTS_PER_DIR)
     );
 
-    let expiry = expire(&repository, &incarnation(), &policy(0), days_from_now(3), &[], false)
-        .await
-        .expect("runs");
+    let expiry = expire(
+        &repository,
+        &incarnation(),
+        &policy(0),
+        days_from_now(3),
+        &[],
+        false,
+    )
+    .await
+    .expect("runs");
     assert_eq!(expiry.deleted.backups, ["old"]);
     let mut remaining = keys(&inner).await;
     remaining.retain(|key| key.starts_with(&incarnation().wal()));

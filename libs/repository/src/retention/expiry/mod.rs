@@ -27,16 +27,16 @@ mod faults_tests;
 #[cfg(test)]
 mod listing_tests;
 
-pub use auxiliary_objects::{ExpiringItem, AuxiliaryKind};
+pub use auxiliary_objects::{AuxiliaryKind, ExpiringItem};
 pub(crate) use wal::expired as expired_wal;
 
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::retention::{RetentionPolicy, RetentionDecision, RestoreWindow};
+use crate::retention::{RestoreWindow, RetentionDecision, RetentionPolicy};
 use auxiliary_objects::AuxiliaryObjects;
-use snapshot::RetentionSnapshot;
 use serde::{Deserialize, Serialize};
+use snapshot::RetentionSnapshot;
 use sweep::Sweeper;
 
 /// An unfinished backup counts as abandoned if it has not been written to for this long.
@@ -116,7 +116,16 @@ pub async fn expire(
     running_backups: &[String],
     dry_run: bool,
 ) -> Result<ExpiryReport, Error> {
-    expire_until_done(repository, incarnation, policy, now_ms, running_backups, dry_run, None).await
+    expire_until_done(
+        repository,
+        incarnation,
+        policy,
+        now_ms,
+        running_backups,
+        dry_run,
+        None,
+    )
+    .await
 }
 
 /// Like [`expire`], but reports the number of deleted objects as it proceeds, and lists all WAL to compute the restore
@@ -130,7 +139,16 @@ pub async fn expire_with_progress(
     dry_run: bool,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<ExpiryReport, Error> {
-    expire_until_done(repository, incarnation, policy, now_ms, running_backups, dry_run, Some(progress)).await
+    expire_until_done(
+        repository,
+        incarnation,
+        policy,
+        now_ms,
+        running_backups,
+        dry_run,
+        Some(progress),
+    )
+    .await
 }
 
 async fn expire_until_done(
@@ -142,7 +160,17 @@ async fn expire_until_done(
     dry_run: bool,
     progress: Option<&(dyn Fn(u64) + Sync)>,
 ) -> Result<ExpiryReport, Error> {
-    let run = || expire_once(repository, incarnation, policy, now_ms, running_backups, dry_run, progress);
+    let run = || {
+        expire_once(
+            repository,
+            incarnation,
+            policy,
+            now_ms,
+            running_backups,
+            dry_run,
+            progress,
+        )
+    };
     let mut outcome = run().await;
     while let Err(error) = &outcome
         && error.is_full()
@@ -165,7 +193,8 @@ async fn expire_once(
     dry_run: bool,
     progress: Option<&(dyn Fn(u64) + Sync)>,
 ) -> Result<ExpiryReport, Error> {
-    let (snapshot, decision) = RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
+    let (snapshot, decision) =
+        RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
     let (before, after) = match progress {
         Some(_) => Some(snapshot.windows(repository, incarnation, &decision).await?).unzip(),
         None => (None, None),
@@ -194,11 +223,14 @@ async fn expire_once(
         deferred: Vec::new(),
         progress: progress.unwrap_or(&|_| {}),
     };
-    sweeper.resume_interrupted_deletions(&snapshot, &expiry.rescued).await?;
+    sweeper
+        .resume_interrupted_deletions(&snapshot, &expiry.rescued)
+        .await?;
     sweeper.mark(&snapshot, &expiry).await?;
     sweeper.sweep_backups(&snapshot, &expiry.going).await?;
     // Evaluate the policy again, so that WAL retention is based on the backups that exist now.
-    let (snapshot, decision) = RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
+    let (snapshot, decision) =
+        RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
     wal::mark_and_sweep(&mut sweeper, &snapshot, &decision).await?;
     auxiliary.mark_and_sweep(&mut sweeper, &expiry.beside).await?;
     expiry.deleted = sweeper.deleted;
@@ -218,10 +250,17 @@ pub async fn deletion_due_times(
         .collect())
 }
 
-fn expiring_backups(snapshot: &RetentionSnapshot, decision: &RetentionDecision, policy: &RetentionPolicy, now_ms: i64) -> Vec<ExpiringBackup> {
+fn expiring_backups(
+    snapshot: &RetentionSnapshot,
+    decision: &RetentionDecision,
+    policy: &RetentionPolicy,
+    now_ms: i64,
+) -> Vec<ExpiringBackup> {
     let mark_times = |id: &str| {
         let tombstone = snapshot.tombstones.get(id);
-        let due = tombstone.map_or(now_ms.saturating_add(policy.grace.ms), |tombstone| tombstone.due_ms);
+        let due = tombstone.map_or(now_ms.saturating_add(policy.grace.ms), |tombstone| {
+            tombstone.due_ms
+        });
         (tombstone.map(|tombstone| tombstone.marked_ms), due)
     };
     let finished = decision.expired.iter().map(|expired| {

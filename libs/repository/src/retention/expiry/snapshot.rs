@@ -3,12 +3,12 @@
 use super::{ABANDONED_BACKUP_MS, Tombstone};
 use crate::backup::backup_metadata::{BackupMetadata, backups};
 use crate::error::Error;
-use crate::wal::inventory::{Inventory, inventory};
 use crate::format::layout::IncarnationKey;
-use crate::wal::listing::UnlistedDirectories;
-use crate::retention::pins::{Pin, DrillProof, pins, drill_proofs};
 use crate::repository::Repository;
-use crate::retention::{RetentionInput, RetentionPolicy, RetentionDecision, RestoreWindow, decide, windows};
+use crate::retention::pins::{DrillProof, Pin, drill_proofs, pins};
+use crate::retention::{RestoreWindow, RetentionDecision, RetentionInput, RetentionPolicy, decide, windows};
+use crate::wal::inventory::{Inventory, inventory};
+use crate::wal::listing::UnlistedDirectories;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The backups, WAL, pins and markers of an incarnation at one time.
@@ -47,14 +47,19 @@ impl RetentionSnapshot {
     ) -> Result<(RetentionSnapshot, RetentionDecision), Error> {
         let mut snapshot = RetentionSnapshot::load(repository, incarnation, running_backups).await?;
         let needed = snapshot.apply_policy(policy, now_ms).needed;
-        snapshot.unlisted
+        snapshot
+            .unlisted
             .list_outside(repository, incarnation, &needed, &mut snapshot.inventory)
             .await?;
         let decision = snapshot.apply_policy(policy, now_ms);
         Ok((snapshot, decision))
     }
 
-    async fn load(repository: &Repository, incarnation: &IncarnationKey, running_backups: &[String]) -> Result<RetentionSnapshot, Error> {
+    async fn load(
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        running_backups: &[String],
+    ) -> Result<RetentionSnapshot, Error> {
         let ids = repository.store.list_dirs(&incarnation.backups()).await?;
         let backups = backups(repository, incarnation).await?;
         let mut unfinished: BTreeMap<String, UnfinishedBackup> = BTreeMap::new();
@@ -62,7 +67,10 @@ impl RetentionSnapshot {
             .iter()
             .filter(|id| !backups.iter().any(|entry| entry.id == **id))
         {
-            for listed in repository.list(&format!("{}/{id}", incarnation.backups())).await? {
+            for listed in repository
+                .list(&format!("{}/{id}", incarnation.backups()))
+                .await?
+            {
                 let backup = unfinished.entry(id.clone()).or_default();
                 backup.stored_bytes += listed.bytes;
                 backup.newest_ms = backup.newest_ms.max(listed.modified_ms);
@@ -74,8 +82,10 @@ impl RetentionSnapshot {
             let id = listed.key.rsplit('/').next().unwrap_or_default();
             deletions_begun.insert(id.to_owned(), listed.modified_ms);
         }
-        let (inventory, unlisted) = UnlistedDirectories::partial_inventory(repository, incarnation, &backups).await?;
-        let successors = crate::retention::succession::successor_backups(repository, incarnation, &inventory).await?;
+        let (inventory, unlisted) =
+            UnlistedDirectories::partial_inventory(repository, incarnation, &backups).await?;
+        let successors =
+            crate::retention::succession::successor_backups(repository, incarnation, &inventory).await?;
         Ok(RetentionSnapshot {
             inventory,
             unlisted,

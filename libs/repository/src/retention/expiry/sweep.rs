@@ -1,14 +1,14 @@
 //! Marks expired backups, and deletes those that are due.
 
 use super::snapshot::RetentionSnapshot;
-use super::{DeletionSummary, ExpiryReport, ExpiringBackup, DeferredDeletion, Tombstone};
+use super::{DeferredDeletion, DeletionSummary, ExpiringBackup, ExpiryReport, Tombstone};
 use crate::backup::backup_metadata::backups;
-use crate::format::envelope::Kind;
 use crate::error::Error;
+use crate::format::envelope::Kind;
 use crate::format::keys::is_key_of;
 use crate::format::layout::IncarnationKey;
-use crate::retention::pins::{pins, drill_proofs};
 use crate::repository::Repository;
+use crate::retention::pins::{drill_proofs, pins};
 use crate::retention::{RetentionInput, RetentionPolicy, decide};
 use crate::store::CreateOutcome;
 use futures::StreamExt;
@@ -47,15 +47,25 @@ impl Sweeper<'_> {
                 // the metadata again.
                 self.delete_remains(id).await?;
             } else if rescued.contains(id) && since.saturating_add(ABANDONED_DELETION_MS) < self.now_ms {
-                self.repository.delete(&self.incarnation.deletion_marker(id)).await?;
+                self.repository
+                    .delete(&self.incarnation.deletion_marker(id))
+                    .await?;
             }
         }
         Ok(())
     }
 
     /// Marks the expired backups, and unmarks the others.
-    pub(super) async fn mark(&self, snapshot: &RetentionSnapshot, expiry: &ExpiryReport) -> Result<(), Error> {
-        for expiring in expiry.going.iter().filter(|expiring| expiring.marked_ms.is_none()) {
+    pub(super) async fn mark(
+        &self,
+        snapshot: &RetentionSnapshot,
+        expiry: &ExpiryReport,
+    ) -> Result<(), Error> {
+        for expiring in expiry
+            .going
+            .iter()
+            .filter(|expiring| expiring.marked_ms.is_none())
+        {
             let tombstone = Tombstone {
                 backup: expiring.backup.clone(),
                 marked_ms: self.now_ms,
@@ -71,7 +81,8 @@ impl Sweeper<'_> {
         }
         // A marker without a backup is the leftover of an interrupted run.
         for id in snapshot.tombstones.keys() {
-            let exists = snapshot.unfinished.contains_key(id) || snapshot.backups.iter().any(|entry| entry.id == *id);
+            let exists =
+                snapshot.unfinished.contains_key(id) || snapshot.backups.iter().any(|entry| entry.id == *id);
             if !exists {
                 self.repository.delete(&self.incarnation.tombstone(id)).await?;
             }
@@ -79,7 +90,11 @@ impl Sweeper<'_> {
         Ok(())
     }
 
-    pub(super) async fn sweep_backups(&mut self, snapshot: &RetentionSnapshot, expiring: &[ExpiringBackup]) -> Result<(), Error> {
+    pub(super) async fn sweep_backups(
+        &mut self,
+        snapshot: &RetentionSnapshot,
+        expiring: &[ExpiringBackup],
+    ) -> Result<(), Error> {
         // Delete the newest first, so that an incremental backup is deleted before its parent.
         let now_ms = self.now_ms;
         for expiring in expiring.iter().rev().filter(|expiring| expiring.due_ms <= now_ms) {
@@ -89,7 +104,10 @@ impl Sweeper<'_> {
     }
 
     async fn sweep(&mut self, snapshot: &RetentionSnapshot, expiring: &ExpiringBackup) -> Result<(), Error> {
-        let (id, mark) = (&expiring.backup, self.incarnation.deletion_marker(&expiring.backup));
+        let (id, mark) = (
+            &expiring.backup,
+            self.incarnation.deletion_marker(&expiring.backup),
+        );
         let check_started = Instant::now();
         let tombstone = Tombstone {
             backup: id.clone(),
@@ -133,7 +151,11 @@ impl Sweeper<'_> {
 
     /// Returns the reason to keep a backup after all, if any. Evaluates the policy again with the current pins, drill
     /// results and backups, which may include new incremental backups based on it.
-    async fn reason_to_keep(&self, snapshot: &RetentionSnapshot, expiring: &ExpiringBackup) -> Result<Option<&'static str>, Error> {
+    async fn reason_to_keep(
+        &self,
+        snapshot: &RetentionSnapshot,
+        expiring: &ExpiringBackup,
+    ) -> Result<Option<&'static str>, Error> {
         let current = backups(self.repository, self.incarnation).await?;
         if !expiring.finished {
             let finished = current.iter().any(|entry| entry.id == expiring.backup);
@@ -187,7 +209,9 @@ impl Sweeper<'_> {
         keys.extend(pins.into_iter().map(|listed| listed.key));
         self.delete_all(keys).await?;
         self.repository.delete(&self.incarnation.tombstone(id)).await?;
-        self.repository.delete(&self.incarnation.deletion_marker(id)).await
+        self.repository
+            .delete(&self.incarnation.deletion_marker(id))
+            .await
     }
 
     pub(super) async fn delete_all(&mut self, keys: Vec<String>) -> Result<(), Error> {

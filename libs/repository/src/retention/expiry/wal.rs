@@ -2,13 +2,13 @@
 
 use super::snapshot::RetentionSnapshot;
 use super::sweep::Sweeper;
-use crate::format::envelope::Kind;
 use crate::error::Error;
-use crate::wal::inventory::{SegmentRange, ranges_from_numbers};
+use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
-use crate::retention::pins;
 use crate::repository::Repository;
 use crate::retention::RetentionDecision;
+use crate::retention::pins;
+use crate::wal::inventory::{SegmentRange, ranges_from_numbers};
 use crate::wal::wal_name::WalName;
 use agent_core::pg::TimelineId;
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,10 @@ struct ExpiredWalRecord {
 }
 
 /// Returns the WAL ranges of an incarnation that retention has deleted.
-pub(crate) async fn expired(repository: &Repository, incarnation: &IncarnationKey) -> Result<Vec<SegmentRange>, Error> {
+pub(crate) async fn expired(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<SegmentRange>, Error> {
     let records: Vec<(String, ExpiredWalRecord)> = repository.read_all(&incarnation.expired()).await?;
     Ok(merged(records.into_iter().flat_map(|(_, deleted)| deleted.spans)))
 }
@@ -67,7 +70,10 @@ pub(super) async fn mark_and_sweep(
             due.push((key, still_expired));
         }
     }
-    let unmarked: Vec<SegmentRange> = expired_ranges.iter().flat_map(|span| span.without(&marked)).collect();
+    let unmarked: Vec<SegmentRange> = expired_ranges
+        .iter()
+        .flat_map(|span| span.without(&marked))
+        .collect();
     if !unmarked.is_empty() {
         let mark = WalMark {
             marked_ms: sweeper.now_ms,
@@ -97,7 +103,11 @@ async fn write_mark(sweeper: &Sweeper<'_>, mark: &WalMark) -> Result<String, Err
     Ok(key)
 }
 
-async fn sweep(sweeper: &mut Sweeper<'_>, snapshot: &RetentionSnapshot, spans: &[SegmentRange]) -> Result<(), Error> {
+async fn sweep(
+    sweeper: &mut Sweeper<'_>,
+    snapshot: &RetentionSnapshot,
+    spans: &[SegmentRange],
+) -> Result<(), Error> {
     let inventory = &snapshot.inventory;
     // A marked backup can still be rescued, so it keeps its WAL until it is deleted.
     let needed: Vec<SegmentRange> = snapshot
@@ -120,7 +130,11 @@ async fn sweep(sweeper: &mut Sweeper<'_>, snapshot: &RetentionSnapshot, spans: &
     let mut keys = Vec::new();
     for (timeline, numbers) in &deleted {
         for number in numbers {
-            keys.push(sweeper.incarnation.segment_key(&inventory.segment_name(*timeline, *number)));
+            keys.push(
+                sweeper
+                    .incarnation
+                    .segment_key(&inventory.segment_name(*timeline, *number)),
+            );
             sweeper.deleted.segments += 1;
             sweeper.deleted.stored_bytes += inventory.sizes.get(&(*timeline, *number)).unwrap_or(&0);
         }
@@ -130,7 +144,10 @@ async fn sweep(sweeper: &mut Sweeper<'_>, snapshot: &RetentionSnapshot, spans: &
 }
 
 /// Records the segments to delete, merged with all earlier records, and then removes those records.
-async fn record_deletion(sweeper: &Sweeper<'_>, deleted: &BTreeMap<TimelineId, BTreeSet<u64>>) -> Result<(), Error> {
+async fn record_deletion(
+    sweeper: &Sweeper<'_>,
+    deleted: &BTreeMap<TimelineId, BTreeSet<u64>>,
+) -> Result<(), Error> {
     let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
     let older: Vec<(String, ExpiredWalRecord)> = repository.read_all(&incarnation.expired()).await?;
     let new_ranges = deleted
@@ -160,7 +177,11 @@ async fn sweep_related_files(
     let segment_bytes = snapshot.inventory.segment_bytes;
     let mut keys = Vec::new();
     let incarnation = sweeper.incarnation;
-    for dir in [incarnation.labels(), incarnation.partials(), incarnation.repair_records()] {
+    for dir in [
+        incarnation.labels(),
+        incarnation.partials(),
+        incarnation.repair_records(),
+    ] {
         for listed in sweeper.repository.list(&dir).await? {
             let wal_name = listed.key.split('/').rev().find_map(WalName::parse);
             let Some(WalName::Label(segment, _) | WalName::Partial(segment) | WalName::Segment(segment)) =

@@ -1,6 +1,6 @@
 //! Finds dependency cycles and classifies them as anomalies.
 
-use super::graph::{Graph, History, Dependency};
+use super::graph::{Dependency, Graph, History};
 use crate::checker::Finding;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -51,7 +51,12 @@ const ANOMALIES: [Anomaly; 8] = [
     Anomaly {
         name: "G2 in real time",
         required_edge: Dependency::Rw,
-        other_edges: &[Dependency::Ww, Dependency::Wr, Dependency::Rw, Dependency::RealTime],
+        other_edges: &[
+            Dependency::Ww,
+            Dependency::Wr,
+            Dependency::Rw,
+            Dependency::RealTime,
+        ],
     },
 ];
 
@@ -61,8 +66,19 @@ const MAX_CYCLES_EXAMINED: usize = 50;
 /// Reports the most severe kind of cycle, with the shortest example found.
 pub fn find(history: &History, finding: &mut Finding) {
     let graph = Graph::new(history);
-    let edges = |dependency| graph.edges.iter().flatten().filter(|(_, w)| *w == dependency).count() as u64;
-    for (name, dependency) in [("ww", Dependency::Ww), ("wr", Dependency::Wr), ("rw", Dependency::Rw)] {
+    let edges = |dependency| {
+        graph
+            .edges
+            .iter()
+            .flatten()
+            .filter(|(_, w)| *w == dependency)
+            .count() as u64
+    };
+    for (name, dependency) in [
+        ("ww", Dependency::Ww),
+        ("wr", Dependency::Wr),
+        ("rw", Dependency::Rw),
+    ] {
         finding.figures.insert(name, edges(dependency));
     }
     for anomaly in &ANOMALIES {
@@ -74,14 +90,18 @@ pub fn find(history: &History, finding: &mut Finding) {
 }
 
 fn shortest_cycle(graph: &Graph, anomaly: &Anomaly) -> Option<Vec<(usize, Dependency)>> {
-    let allowed = |dependency| dependency == anomaly.required_edge || anomaly.other_edges.contains(&dependency);
+    let allowed =
+        |dependency| dependency == anomaly.required_edge || anomaly.other_edges.contains(&dependency);
     let mut shortest: Option<Vec<(usize, Dependency)>> = None;
     let mut tries = 0;
     for component in graph.strongly_connected_components(allowed) {
         let component: BTreeSet<usize> = component.into_iter().collect();
         for from in &component {
             for (to, dependency) in &graph.edges[*from] {
-                if *dependency != anomaly.required_edge || !component.contains(to) || tries == MAX_CYCLES_EXAMINED {
+                if *dependency != anomaly.required_edge
+                    || !component.contains(to)
+                    || tries == MAX_CYCLES_EXAMINED
+                {
                     continue;
                 }
                 tries += 1;
@@ -122,7 +142,11 @@ fn shortest_path(
             return Some(path);
         }
         for (next, dependency) in &graph.edges[node] {
-            if allowed.contains(dependency) && component.contains(next) && *next != from && !predecessor.contains_key(next) {
+            if allowed.contains(dependency)
+                && component.contains(next)
+                && *next != from
+                && !predecessor.contains_key(next)
+            {
                 predecessor.insert(*next, (node, *dependency));
                 queue.push_back(*next);
             }

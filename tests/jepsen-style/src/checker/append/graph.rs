@@ -1,6 +1,6 @@
 //! The dependency graph between transactions.
 
-use super::{TxnOutcome, Nanos, Txn};
+use super::{Nanos, Txn, TxnOutcome};
 use std::collections::{BTreeMap, HashMap};
 
 /// The reason why one transaction precedes another.
@@ -54,7 +54,8 @@ impl Graph {
         };
         for (list, elements) in history.orders {
             for pair in elements.windows(2) {
-                if let (Some(first), Some(second)) = (writer(*list, pair.first()), writer(*list, pair.get(1))) {
+                if let (Some(first), Some(second)) = (writer(*list, pair.first()), writer(*list, pair.get(1)))
+                {
                     self.add(first, second, Dependency::Ww);
                 }
             }

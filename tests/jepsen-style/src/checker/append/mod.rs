@@ -128,7 +128,11 @@ fn check_own_appends(txns: &[Txn], finding: &mut Finding) {
 
 /// Returns the order of each list's elements, which is their final order. Checks that every committed read is a prefix
 /// of the final list.
-fn element_orders(txns: &[Txn], final_lists: &BTreeMap<u32, Vec<u64>>, finding: &mut Finding) -> BTreeMap<u32, Vec<u64>> {
+fn element_orders(
+    txns: &[Txn],
+    final_lists: &BTreeMap<u32, Vec<u64>>,
+    finding: &mut Finding,
+) -> BTreeMap<u32, Vec<u64>> {
     for (list, elements) in final_lists {
         let distinct: BTreeSet<&u64> = elements.iter().collect();
         if distinct.len() != elements.len() {
@@ -140,7 +144,11 @@ fn element_orders(txns: &[Txn], final_lists: &BTreeMap<u32, Vec<u64>>, finding: 
         for (list, elements) in txn.reads() {
             let final_list = final_lists.get(&list).map_or(&[][..], Vec::as_slice);
             if !final_list.starts_with(elements) && reported.insert(list) {
-                let common_prefix = final_list.iter().zip(elements).take_while(|(a, b)| a == b).count();
+                let common_prefix = final_list
+                    .iter()
+                    .zip(elements)
+                    .take_while(|(a, b)| a == b)
+                    .count();
                 finding.violated(format!(
                     "incompatible order: {} read list {list} as {:?} from element {common_prefix} on, in the end it was {:?}",
                     txn.label,
@@ -172,7 +180,10 @@ fn check_values(
     }
     // A transaction with an unknown outcome must still be atomic.
     for txn in txns.iter().filter(|txn| txn.outcome == TxnOutcome::Unknown) {
-        let present = txn.appends().filter(|append| final_elements.contains(append)).count();
+        let present = txn
+            .appends()
+            .filter(|append| final_elements.contains(append))
+            .count();
         if present != 0 && present != txn.appends().count() {
             finding.violated(format!(
                 "torn: only a part of {} is there: {:?}",

@@ -97,7 +97,11 @@ fn detects_torn_transaction() {
 
 #[test]
 fn detects_fabricated_element() {
-    assert_violates("made up", &[txn("a", &[append(1, 1)])], &final_lists(&[(1, &[1, 9])]));
+    assert_violates(
+        "made up",
+        &[txn("a", &[append(1, 1)])],
+        &final_lists(&[(1, &[1, 9])]),
+    );
 }
 
 #[test]
@@ -112,7 +116,11 @@ fn detects_incompatible_list_orders() {
 
 #[test]
 fn detects_duplicate_element() {
-    assert_violates("list 1", &[txn("a", &[append(1, 1)])], &final_lists(&[(1, &[1, 1])]));
+    assert_violates(
+        "list 1",
+        &[txn("a", &[append(1, 1)])],
+        &final_lists(&[(1, &[1, 1])]),
+    );
 }
 
 #[test]
@@ -272,7 +280,9 @@ fn detects_stale_read_in_random_histories() {
                 };
                 let before = elements.last().and_then(|last| appended.get(&(*list, *last)));
                 txn.outcome == TxnOutcome::Committed
-                    && before.is_some_and(|(end, returned)| *end == TxnOutcome::Committed && *returned < txn.invoked)
+                    && before.is_some_and(|(end, returned)| {
+                        *end == TxnOutcome::Committed && *returned < txn.invoked
+                    })
             })
             .collect();
         let index = candidates[rng.below(candidates.len() as u64) as usize];

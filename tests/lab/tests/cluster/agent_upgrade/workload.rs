@@ -2,9 +2,9 @@
 //! rollout.
 
 use super::released_pgctl;
-use crate::archive::{RestoreHost, wait_until_archived, create_repository_dir};
-use crate::rollouts::OWNER;
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value};
+use crate::rollouts::OWNER;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, binaries, sql, wait_until};
 use serde_json::Value;

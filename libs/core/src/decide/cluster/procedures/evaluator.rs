@@ -144,7 +144,12 @@ impl<'a> ProcedureEvaluator<'a> {
     }
 
     /// Queues an update of the procedure's record to `error`, following the policy of [`Retry`].
-    fn update_error(&mut self, procedure: Procedure<'_>, error: Option<StepError>, deadline: Option<Duration>) {
+    fn update_error(
+        &mut self,
+        procedure: Procedure<'_>,
+        error: Option<StepError>,
+        deadline: Option<Duration>,
+    ) {
         let procedures = &self.view.state.procedures;
         let Some(record) = procedure.key().and_then(|key| procedures.find(&key)) else {
             return;

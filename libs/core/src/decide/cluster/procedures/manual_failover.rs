@@ -10,7 +10,11 @@ use std::time::Duration;
 
 /// Waits for the primary to step down, which it does only for a running standby. The wait is limited, so that the
 /// request cannot take effect much later, when that node returns.
-pub(super) fn wait_for_step_down(view: &CoordinatorView<'_>, holder: NodeId, request: &ManualFailoverRequest) -> Step {
+pub(super) fn wait_for_step_down(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+    request: &ManualFailoverRequest,
+) -> Step {
     let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
     let waited = Duration::from_millis(view.wall.0.saturating_sub(request.since.0));
     let failure = format!(
@@ -25,7 +29,11 @@ pub(super) fn wait_for_step_down(view: &CoordinatorView<'_>, holder: NodeId, req
 
 /// Promotes the requested node. A request that stays blocked must not leave the cluster without a primary, so it fails
 /// at its deadline and any eligible node is promoted.
-pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, request: &ManualFailoverRequest) -> Step {
+pub(super) fn step(
+    view: &CoordinatorView<'_>,
+    ended: &EndedEpoch<'_>,
+    request: &ManualFailoverRequest,
+) -> Step {
     let wait = Wait::blocked(failover::replace_primary(view, ended));
     let mut actions = wait.decision.actions.iter();
     let grants = actions.any(|action| matches!(action, ClusterAction::Propose(Command::ChangeEpoch(_))));

@@ -3,28 +3,29 @@
 //!
 //! No step function bypasses the promotion gate to grant an epoch.
 
+mod evaluator;
 mod manual_failover;
 mod password_rotation;
 mod pg_upgrade;
 mod reinit;
 mod restart;
 mod restore;
-mod evaluator;
 mod scheduled_switchover;
 mod shutdown;
 mod site;
 mod step;
 mod switchover;
 
-pub(super) use restart::request_scheduled_restart as scheduled_restart;
 pub(super) use evaluator::ProcedureEvaluator;
+pub(super) use restart::request_scheduled_restart as scheduled_restart;
 pub use switchover::switchover_checks;
 
 use super::CoordinatorView;
 use super::failover::EndedEpoch;
 use crate::cluster::{
-    ClusterState, Command, ManualFailoverRequest, InPlaceRestore, PlannedSwitchover, ProcedureCommand, ProcedureKey,
-    ProcedureKind, ProcedureRecord, Reinit, RestartCommand, RollingRestart, SitePhase, Switchover, UpgradePhase,
+    ClusterState, Command, InPlaceRestore, ManualFailoverRequest, PlannedSwitchover, ProcedureCommand,
+    ProcedureKey, ProcedureKind, ProcedureRecord, Reinit, RestartCommand, RollingRestart, SitePhase,
+    Switchover, UpgradePhase,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
@@ -118,7 +119,9 @@ impl<'a> Procedure<'a> {
             Procedure::PgUpgrade(_) => return None,
             Procedure::Switchover(running) => (ProcedureKind::Switchover, running.request.clone()),
             Procedure::ManualFailover(pending) => (ProcedureKind::ManualFailover, pending.request.clone()),
-            Procedure::ScheduledSwitchover(planned) => (ProcedureKind::Switchover, planned.switchover_request_id()),
+            Procedure::ScheduledSwitchover(planned) => {
+                (ProcedureKind::Switchover, planned.switchover_request_id())
+            }
             Procedure::Restart(pending) => (ProcedureKind::Restart, pending.request.clone()),
             Procedure::Reinit(_, reinit) => return Some(reinit.key()),
             Procedure::PasswordRotation(record) => return Some(record.key.clone()),
@@ -187,7 +190,10 @@ impl<'a> Procedure<'a> {
                 };
                 ("drop-planned-switchover", command)
             }
-            Procedure::Restart(_) => ("restart-given-up", restart::command(RestartCommand::End { why }, at)),
+            Procedure::Restart(_) => (
+                "restart-given-up",
+                restart::command(RestartCommand::End { why }, at),
+            ),
             Procedure::Reinit(..) | Procedure::PasswordRotation(_) => end_command(self.key()?, Some(why), at),
             Procedure::Restore(_)
             | Procedure::SiteFollow
@@ -209,5 +215,8 @@ fn command(procedure_command: ProcedureCommand, at: WallTime) -> Command {
 
 /// Ends a reinitialization or a password rotation.
 fn end_command(key: ProcedureKey, failure: Option<String>, at: WallTime) -> (&'static str, Command) {
-    ("end-procedure", command(ProcedureCommand::End { key, failure }, at))
+    (
+        "end-procedure",
+        command(ProcedureCommand::End { key, failure }, at),
+    )
 }

@@ -16,7 +16,8 @@ pub(super) fn step(view: &CoordinatorView<'_>, node: NodeId, reinit: &Reinit) ->
     };
     let data = view.data_id_of(node);
     let is_back = data.is_some() && view.is_streaming(node);
-    let wait = || Wait::on_node(view, node, None, Decision::idle("reinit-in-progress")).requiring_nodes([node]);
+    let wait =
+        || Wait::on_node(view, node, None, Decision::idle("reinit-in-progress")).requiring_nodes([node]);
     match reinit.phase {
         ReinitPhase::Replacing { old } if is_back && data != old => {
             let (rule, command) = super::end_command(reinit.key(), None, view.wall);

@@ -3,8 +3,8 @@
 use super::evaluator::START_WINDOW_MS;
 use super::step::{Start, Step, Wait};
 use crate::cluster::{
-    Command, ProcedureKey, ProcedureKind, RestartCommand, RestartCandidate, RollingRestart, RestartPlan,
-    RestartSelection,
+    Command, ProcedureKey, ProcedureKind, RestartCandidate, RestartCommand, RestartPlan, RestartSelection,
+    RollingRestart,
 };
 use crate::decide::Decision;
 use crate::decide::cluster::{ClusterAction, CoordinatorView};
@@ -227,7 +227,9 @@ fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestar
     }
     let can_restart = |node: &&NodeId| {
         let has_new_settings = !rolling.in_place || has_replayed_epoch_start(view, **node);
-        view.fresh_report(**node).is_some() && has_new_settings && commits_continue_without(view, holder, **node)
+        view.fresh_report(**node).is_some()
+            && has_new_settings
+            && commits_continue_without(view, holder, **node)
     };
     standbys.iter().find(can_restart).copied().ok_or_else(|| {
         let names: Vec<String> = standbys.iter().map(|node| view.name(*node)).collect();
@@ -275,5 +277,6 @@ fn commits_continue_without(view: &CoordinatorView<'_>, holder: NodeId, node: No
     let needed = rule.k as usize;
     let mut streaming = view.state.members_streaming(&primary.standbys);
     let is_streaming = streaming.remove(&node);
-    !view.state.has_multiple_sync_rules() && (!is_streaming || rule.members.len() <= needed || streaming.len() >= needed)
+    !view.state.has_multiple_sync_rules()
+        && (!is_streaming || rule.members.len() <= needed || streaming.len() >= needed)
 }

@@ -2,7 +2,9 @@
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
-use crate::cluster::{Cause, Command, EpochChange, InPlaceRestore, RestoreCommand, RestorePhase, promotion_gate};
+use crate::cluster::{
+    Cause, Command, EpochChange, InPlaceRestore, RestoreCommand, RestorePhase, promotion_gate,
+};
 use crate::decide::Decision;
 use crate::decide::cluster::failover::EndedEpoch;
 use crate::decide::cluster::{ClusterAction, CoordinatorView, candidate, stonith};

@@ -15,7 +15,8 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, planned: &Planned
     }
     // A repeated request gets its first result, so a rejected switchover cannot be retried.
     let mut requests = view.state.requests.iter();
-    if let Some((_, Err(refusal))) = requests.find(|(request, _)| *request == planned.switchover_request_id()) {
+    if let Some((_, Err(refusal))) = requests.find(|(request, _)| *request == planned.switchover_request_id())
+    {
         return Step::Fail(format!("could not start the switchover: {refusal}"));
     }
     let command = match super::switchover::select_target(view, planned.to) {

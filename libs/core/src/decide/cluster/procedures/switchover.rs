@@ -2,8 +2,8 @@
 
 use super::step::{Step, Wait};
 use crate::cluster::{
-    ClusterState, Command, Switchover, SwitchoverPhase, SyncMode, TargetError, choose_target, check_switchover_target,
-    check_logical_slots,
+    ClusterState, Command, Switchover, SwitchoverPhase, SyncMode, TargetError, check_logical_slots,
+    check_switchover_target, choose_target,
 };
 use crate::decide::Decision;
 use crate::decide::cluster::{ClusterAction, CoordinatorView, REPORT_MAX_AGE};
@@ -67,7 +67,10 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switcho
 }
 
 /// Returns the node `requested`, or else the best standby, provided that it can be promoted.
-pub(super) fn select_target(view: &CoordinatorView<'_>, requested: Option<NodeId>) -> Result<NodeId, TargetError> {
+pub(super) fn select_target(
+    view: &CoordinatorView<'_>,
+    requested: Option<NodeId>,
+) -> Result<NodeId, TargetError> {
     let age = |node| {
         let (at, _) = view.reports.reports.get(&node)?;
         Some(view.now.since(*at))
@@ -88,7 +91,9 @@ struct CheckInputs<'a> {
 
 impl CheckInputs<'_> {
     fn fresh(&self, node: NodeId) -> Option<&NodeReport> {
-        self.reports.fresh(node, self.now, REPORT_MAX_AGE).map(|report| &**report)
+        self.reports
+            .fresh(node, self.now, REPORT_MAX_AGE)
+            .map(|report| &**report)
     }
 
     fn name(&self, node: NodeId) -> String {
@@ -132,7 +137,12 @@ pub fn switchover_checks(
         .standbys
         .iter()
         .filter(|standby| standby.streaming)
-        .find_map(|standby| Some((view.state.parse_application_name(to, &standby.application_name)?, standby)));
+        .find_map(|standby| {
+            Some((
+                view.state.parse_application_name(to, &standby.application_name)?,
+                standby,
+            ))
+        });
     let behind = connection.map(|(_, standby)| primary.position.lsn.bytes_since(standby.flush));
     let streams = match behind {
         None => Reason::blocked(

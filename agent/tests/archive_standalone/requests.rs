@@ -1,9 +1,9 @@
 //! Tests which results the archive may cache between requests, and which files it serves.
 
-use crate::server::{MIB, WalOnlySource, TIMEOUT, TestNode, SYSTEM, content, name, fast_tempdir};
+use crate::server::{MIB, SYSTEM, TIMEOUT, TestNode, WalOnlySource, content, fast_tempdir, name};
 use agent_archive::ArchiveView;
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
-use repository::{IncarnationKey, Repository, RepositoryConfig, S3, WalSource, WalFileContent};
+use repository::{IncarnationKey, Repository, RepositoryConfig, S3, WalFileContent, WalSource};
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,7 +45,10 @@ pub fn put(node: &TestNode, number: u64) {
                 now: String::new(),
                 diverged: false,
             };
-            let archiver = repository.with_wal_data_key(&source.incarnation).await.expect("has the key");
+            let archiver = repository
+                .with_wal_data_key(&source.incarnation)
+                .await
+                .expect("has the key");
             archiver.put_wal(&file, &source).await.expect("is put");
         }
     });
@@ -185,7 +188,9 @@ fn serves_placeholders_for_unused_timelines() {
             TimelineHistory::PLACEHOLDER.len(),
             TimelineHistory::PLACEHOLDER
         );
-        wait_for("there is more after that number", || follow(number) == placeholder);
+        wait_for("there is more after that number", || {
+            follow(number) == placeholder
+        });
     }
     assert_eq!(follow(13), format!("content {}\n{text}", text.len()));
     assert_eq!(follow(14), "absent\n");

@@ -4,7 +4,7 @@
 //! The test acts as the server's archiver and relies only on the replies. `PGCTL_KILL_ROUNDS` and `PGCTL_KILL_SEED`
 //! control the run.
 
-use crate::server::{WalOnlySource, TIMEOUT, TestNode, SYSTEM, content, name, fast_tempdir};
+use crate::server::{SYSTEM, TIMEOUT, TestNode, WalOnlySource, content, fast_tempdir, name};
 use agent_archive::ArchiveView;
 use agent_core::pg::TimelineId;
 use repository::{IncarnationKey, Repository, inventory, verify};
@@ -41,17 +41,17 @@ impl SplitMix {
 #[ignore = "a process that another test starts"]
 fn agent_that_is_killed() {
     let dir = std::env::var(DIR_ENV).expect("it is started by the other test");
-    let node = TestNode {
-        dir: dir.into(),
-    };
+    let node = TestNode { dir: dir.into() };
     let view = ArchiveView {
         is_holder: true,
         cluster_id: "c".to_owned(),
         ..ArchiveView::default()
     };
-    let _archive = node.start(node.repositories(), Arc::new(WalOnlySource::default()), move || {
-        view.clone()
-    });
+    let _archive = node.start(
+        node.repositories(),
+        Arc::new(WalOnlySource::default()),
+        move || view.clone(),
+    );
     std::thread::sleep(TIMEOUT);
 }
 
@@ -104,14 +104,21 @@ async fn assert_archived(node: &TestNode, done: u64, context: &str) {
         for number in done.saturating_sub(WAITING) + 1..=done {
             let fetched = repository.get_wal(&incarnation, name(number)).await;
             let same = fetched.is_ok_and(|fetched| fetched.content == content(number, 0));
-            assert!(same, "{context}, {}: {number} is said to be archived", config.name);
+            assert!(
+                same,
+                "{context}, {}: {number} is said to be archived",
+                config.name
+            );
         }
     }
 }
 
 #[test]
-fn if_agent_is_killed_what_it_acknowledged_is_archived() {
-    let (rounds, seed) = (env_number("PGCTL_KILL_ROUNDS", 100), env_number("PGCTL_KILL_SEED", 1));
+fn acknowledged_segments_survive_random_kills() {
+    let (rounds, seed) = (
+        env_number("PGCTL_KILL_ROUNDS", 100),
+        env_number("PGCTL_KILL_SEED", 1),
+    );
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -185,7 +192,14 @@ fn if_agent_is_killed_what_it_acknowledged_is_archived() {
         assert_archived(&node, done, "in the end").await;
         for config in node.repositories() {
             let repository = Repository::open(&config).await.expect("opens");
-            let read = verify(&repository, &IncarnationKey::new("alone", SYSTEM), None, None, |_, _| {}).await;
+            let read = verify(
+                &repository,
+                &IncarnationKey::new("alone", SYSTEM),
+                None,
+                None,
+                |_, _| {},
+            )
+            .await;
             assert_eq!(read.expect("is read").findings, [], "{}", config.name);
         }
     });

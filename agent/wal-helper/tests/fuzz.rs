@@ -63,11 +63,7 @@ fn garbage_means_neither_archived_nor_absent() {
             None => (None, &[][..]),
         };
         let pushed = run_helper(&[&socket, "push", "pg_wal/000000010000000000000001"]);
-        assert_eq!(
-            pushed,
-            Some(if line == Some(b"ok") { 0 } else { 1 }),
-            "{reply:?}"
-        );
+        assert_eq!(pushed, Some(if line == Some(b"ok") { 0 } else { 1 }), "{reply:?}");
         let got = run_helper(&[&socket, "get", "000000010000000000000001", &path]);
         let content = std::fs::read(&into).ok();
         match got {
@@ -85,6 +81,10 @@ fn garbage_means_neither_archived_nor_absent() {
         }
         running.join().expect("asked twice");
         let file_count = std::fs::read_dir(dir.path()).expect("a folder").count();
-        assert_eq!(file_count, 1 + usize::from(into.exists()), "nothing unfinished is left");
+        assert_eq!(
+            file_count,
+            1 + usize::from(into.exists()),
+            "nothing unfinished is left"
+        );
     }
 }

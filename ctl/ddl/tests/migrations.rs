@@ -1,8 +1,8 @@
 //! Tests linting a migration history, which a migration tool applies file by file.
 
+use ddl::analysis::Severity;
 use ddl::catalog::Catalog;
 use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint, schema};
-use ddl::analysis::Severity;
 
 fn analyzed(files: &[(&str, &str)], catalog: Catalog) -> Vec<AnalyzedFile> {
     let files: Vec<(String, String)> = files
@@ -20,7 +20,10 @@ fn analyzed(files: &[(&str, &str)], catalog: Catalog) -> Vec<AnalyzedFile> {
 fn count_findings(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str, Severity)> {
     let analyzed = analyzed(files, catalog);
     let last = analyzed.last().expect("a file");
-    let findings = last.statements.iter().flat_map(|analyzed| &analyzed.verdict.findings);
+    let findings = last
+        .statements
+        .iter()
+        .flat_map(|analyzed| &analyzed.verdict.findings);
     findings
         .filter(|finding| finding.severity > Severity::Advice)
         .map(|finding| (finding.rule, finding.severity))
@@ -29,7 +32,8 @@ fn count_findings(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str
 
 fn dangers(files: &[(&str, &str)], catalog: Catalog) -> Vec<&'static str> {
     let findings_of_last_file = count_findings(files, catalog).into_iter();
-    findings_of_last_file.filter(|(_, severity)| *severity == Severity::Danger)
+    findings_of_last_file
+        .filter(|(_, severity)| *severity == Severity::Danger)
         .map(|(rule, _)| rule)
         .collect()
 }
@@ -55,7 +59,10 @@ fn objects_from_earlier_files_get_warnings() {
         ("1.sql", "CREATE TABLE orders (id bigint PRIMARY KEY, day date);"),
         ("2.sql", "CREATE INDEX orders_day ON orders (day);"),
     ];
-    assert_eq!(count_findings(&files, Catalog::default()), [("H45", Severity::Warning)]);
+    assert_eq!(
+        count_findings(&files, Catalog::default()),
+        [("H45", Severity::Warning)]
+    );
     let analyzed = analyzed(&files, Catalog::default());
     let (text, count) = apply_fixes(files[1].1, &analyzed[1]);
     assert_eq!(

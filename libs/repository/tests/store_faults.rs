@@ -5,10 +5,10 @@
 
 use agent_core::pg::{SystemId, TimelineId};
 use repository::{
-    Error, IncarnationKey, Repository, RepositoryConfig, S3, Segment, WalSource, PutOutcome, WalFileContent, WalName,
-    repair_segment, verify,
+    Error, IncarnationKey, PutOutcome, Repository, RepositoryConfig, S3, Segment, WalFileContent, WalName,
+    WalSource, repair_segment, verify,
 };
-use scripted_store::{Behavior, Operation, Call, ScriptedStore};
+use scripted_store::{Behavior, Call, Operation, ScriptedStore};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -87,9 +87,14 @@ fn is_wal_put(call: &Call) -> bool {
 #[tokio::test]
 async fn false_acknowledgment_does_not_count_as_archived() {
     let fixture = Fixture::new().await;
-    for (number, fault) in [(1, Behavior::DropWrite), (2, Behavior::ClaimExists), (3, Behavior::KeepHalf)] {
+    for (number, fault) in [
+        (1, Behavior::DropWrite),
+        (2, Behavior::ClaimExists),
+        (3, Behavior::KeepHalf),
+    ] {
         let file = segment(number, 1);
-        fixture.store
+        fixture
+            .store
             .script(move |call| if is_wal_put(call) { fault } else { Behavior::Serve });
         let result = fixture.put(&file).await;
         assert!(result.is_err(), "{fault:?} counts as archived: {result:?}");
@@ -99,7 +104,10 @@ async fn false_acknowledgment_does_not_count_as_archived() {
         // A truncated object is repaired, and does not block archiving.
         let is_repaired = matches!(again, PutOutcome::Repaired(_));
         assert_eq!(is_repaired, fault == Behavior::KeepHalf, "{fault:?}: {again:?}");
-        assert!(fixture.fetches_intact(&file).await.expect("is there"), "{fault:?}");
+        assert!(
+            fixture.fetches_intact(&file).await.expect("is there"),
+            "{fault:?}"
+        );
     }
 }
 
@@ -110,7 +118,11 @@ async fn lost_reply_is_not_a_conflict() {
     let calls = std::sync::atomic::AtomicU64::new(0);
     fixture.store.script(move |call| {
         let first = is_wal_put(call) && calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
-        if first { Behavior::LoseResponse } else { Behavior::Serve }
+        if first {
+            Behavior::LoseResponse
+        } else {
+            Behavior::Serve
+        }
     });
     fixture.put(&file).await.expect("it is there, and it is ours");
     assert!(fixture.fetches_intact(&file).await.expect("is there"));
@@ -160,7 +172,9 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
     let files: Vec<WalFileContent> = (1..5).map(|number| segment(number, 1)).collect();
     for file in &files {
         fixture.put(file).await.expect("put");
-        far.put_wal(file, &source(&fixture.incarnation)).await.expect("put");
+        far.put_wal(file, &source(&fixture.incarnation))
+            .await
+            .expect("put");
     }
     fixture.store.script(|call| {
         let get = call.operation == Operation::Get && call.key.starts_with("b/demo");
@@ -191,7 +205,13 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
         _ => unreachable!("they are segments"),
     };
     for (file, needs_repair) in [(&files[0], false), (&files[1], true), (&files[2], true)] {
-        let is_repaired = repair_segment(&fixture.repository, &fixture.incarnation, std::slice::from_ref(&far), name(file)).await;
+        let is_repaired = repair_segment(
+            &fixture.repository,
+            &fixture.incarnation,
+            std::slice::from_ref(&far),
+            name(file),
+        )
+        .await;
         assert_eq!(is_repaired.expect("answers"), needs_repair, "{}", file.name);
         assert!(fixture.fetches_intact(file).await.expect("is whole"));
     }
@@ -206,7 +226,8 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
     let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
     assert_eq!(verified.expect("reads").findings, []);
     assert!(
-        fixture.store
+        fixture
+            .store
             .keys()
             .iter()
             .any(|key| key.contains("b/demo/77/quarantine/verify/"))
@@ -255,7 +276,10 @@ async fn run_seed(seed: u64) {
             tries += 1;
             assert!(tries < 40, "seed {seed}: never archived: {error}");
             let different = matches!(error, Error::Conflict { .. });
-            assert!(!different, "seed {seed}: conflict without a second writer: {error}");
+            assert!(
+                !different,
+                "seed {seed}: conflict without a second writer: {error}"
+            );
         }
         archived.push(file);
         // A read returns the stored content or an error, but never reports the object as missing.

@@ -2,6 +2,6 @@
 //! are directories.
 
 mod kills;
-mod requests;
 mod rejected;
+mod requests;
 mod server;

@@ -18,7 +18,10 @@ struct ScriptedResolver {
 impl NameResolver for ScriptedResolver {
     fn resolve(&self, name: &str) -> Answer {
         let (sender, answer): (_, Receiver<Answer>) = channel();
-        self.lookups.lock().expect("not poisoned").push((name.to_owned(), sender));
+        self.lookups
+            .lock()
+            .expect("not poisoned")
+            .push((name.to_owned(), sender));
         answer
             .recv()
             .unwrap_or_else(|_| Err(io::Error::other("the test is over")))
@@ -154,7 +157,11 @@ async fn connects_to_cached_address_while_resolver_hangs() {
         },
         address
     );
-    assert_eq!(scripted.lookup_count("n:7"), 2, "and a newer answer was asked for");
+    assert_eq!(
+        scripted.lookup_count("n:7"),
+        2,
+        "and a newer answer was asked for"
+    );
 }
 
 #[tokio::test]

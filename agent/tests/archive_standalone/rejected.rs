@@ -1,7 +1,7 @@
 //! Files whose content does not match their name: which ones block the archiver, and that no WAL is lost.
 
-use crate::requests::{block_on, is_archived, primary_view, node, put, wait_for};
-use crate::server::{MIB, TestNode, SYSTEM, content, name};
+use crate::requests::{block_on, is_archived, node, primary_view, put, wait_for};
+use crate::server::{MIB, SYSTEM, TestNode, content, name};
 use agent_archive::ArchiveView;
 use agent_core::pg::{Lsn, TimelineId};
 use repository::{IncarnationKey, Repository};
@@ -17,8 +17,7 @@ fn fork(place: &TestNode) {
 /// The number of quarantined files in each repository.
 fn quarantined(place: &TestNode) -> [usize; 2] {
     let directory = format!("{}/quarantine/n1", IncarnationKey::new("alone", SYSTEM));
-    ["near", "far"]
-        .map(|name| fs::read_dir(place.dir.join(name).join(&directory)).map_or(0, Iterator::count))
+    ["near", "far"].map(|name| fs::read_dir(place.dir.join(name).join(&directory)).map_or(0, Iterator::count))
 }
 
 /// A segment whose first page header is destroyed, and whose second page is in place.
@@ -33,12 +32,12 @@ fn headless(number: u64) -> Vec<u8> {
 fn a_recycled_segment_past_the_fork_is_skipped() {
     // In a standby cluster, the replicated state has no record of the source's timelines.
     for is_granted in [true, false] {
-        let (_folder, place) = node();
-        let sight = move || ArchiveView {
+        let (_dir, place) = node();
+        let view = move || ArchiveView {
             grants: Vec::from_iter(is_granted.then_some((TimelineId(2), Lsn(5 * MIB)))),
             ..primary_view()
         };
-        let archive = place.start(place.repositories(), Arc::default(), sight);
+        let archive = place.start(place.repositories(), Arc::default(), view);
         place.wait_for_socket();
         fork(&place);
         wait_for("the history is archived", || {
@@ -65,7 +64,7 @@ fn a_recycled_segment_past_the_fork_is_skipped() {
 
 #[test]
 fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
-    let (_folder, place) = node();
+    let (_dir, place) = node();
     let archive = place.start(place.repositories(), Arc::default(), primary_view);
     place.wait_for_socket();
     fork(&place);
@@ -97,7 +96,7 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
 
 #[test]
 fn an_invalid_partial_segment_blocks_nothing_and_an_invalid_history_file_does() {
-    let (_folder, place) = node();
+    let (_dir, place) = node();
     let _archive = place.start(place.repositories(), Arc::default(), primary_view);
     place.wait_for_socket();
     let partial = format!("{}.partial", name(3));

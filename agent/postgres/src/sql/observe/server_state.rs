@@ -1,0 +1,107 @@
+//! Converts the result of the status query into the state of a primary or a standby.
+
+use crate::Instance;
+use crate::instance::ConfirmedConf;
+use crate::sql::status_query::{StatusRow, parse_upstream, timeline_of_walfile};
+use crate::wal::wal_files;
+use agent_core::pg::{Position, TimelineHistory};
+use agent_core::view::{PrimaryView, Receiver, Server, StandbyConnection, StandbyView};
+use std::sync::atomic::Ordering;
+
+impl Instance {
+    pub(super) async fn interpret(&self, status: StatusRow) -> Server {
+        let instance = self.clone();
+        let unknown = Server::Unresponsive {
+            why: "the disk of the data directory is not responding".to_owned(),
+        };
+        self.with_disk_timeout(move || {
+            if status.standby {
+                instance.as_standby(status)
+            } else {
+                instance.as_primary(status)
+            }
+        })
+        .await
+        .unwrap_or(unknown)
+    }
+
+    /// A standby whose end of WAL is not known yet counts as starting. Reporting too low a position could lose an
+    /// acknowledged commit beyond it.
+    fn as_standby(&self, status: StatusRow) -> Server {
+        let Some(position) = self.position_of(&status) else {
+            return Server::Starting;
+        };
+        Server::Standby(StandbyView {
+            position,
+            replay: status.replay.unwrap_or_default(),
+            replay_age_ms: status.replay_age_ms,
+            upstream: status.conninfo.as_deref().and_then(parse_upstream),
+            receiver: status.receiver.map(|receiver| Receiver {
+                streaming: receiver.status.as_deref() == Some("streaming"),
+                latest_end: receiver.latest_end.unwrap_or_default(),
+            }),
+            replay_paused: status.paused.unwrap_or(false),
+        })
+    }
+
+    fn as_primary(&self, status: StatusRow) -> Server {
+        let changed = |confirmed: &ConfirmedConf| {
+            confirmed.conf.synchronous_standby_names != status.synchronous_standby_names
+        };
+        if self.confirmed().as_ref().is_some_and(changed) {
+            // The setting was changed externally. Force a reload, although the agent has nothing new to write.
+            self.set_confirmed(None);
+        }
+        let timeline = status
+            .walfile
+            .as_deref()
+            .and_then(timeline_of_walfile)
+            .unwrap_or_default();
+        let history = self.history(timeline).unwrap_or_else(|error| {
+            tracing::warn!(%timeline, %error, "could not read the primary's timeline history");
+            TimelineHistory {
+                timeline,
+                switches: Vec::new(),
+            }
+        });
+        Server::Primary(PrimaryView {
+            position: Position {
+                timeline,
+                lsn: status.flush.unwrap_or_default(),
+            },
+            history,
+            synchronous_standby_names: status.synchronous_standby_names,
+            standbys: status
+                .standbys
+                .unwrap_or_default()
+                .into_iter()
+                .map(StandbyConnection::from)
+                .collect(),
+            read_only: status.read_only,
+        })
+    }
+
+    /// Returns the end of a standby's durable WAL, or `None` until it has read all WAL that was on disk at its start.
+    pub(super) fn position_of(&self, status: &StatusRow) -> Option<Position> {
+        let pid = self.process().pid()?;
+        if self.memory().caught_up.load(Ordering::SeqCst) != pid {
+            return None;
+        }
+        let lsn = status.receive.max(status.replay)?;
+        let data_dir = &self.config().data_dir;
+        let received = status.receiver.as_ref().and_then(|receiver| receiver.timeline);
+        let timeline = match received {
+            Some(timeline) => timeline,
+            None => {
+                let control = self.control_data().ok().flatten()?;
+                wal_files::newest_timeline_at(data_dir, lsn, control.segment_size)
+                    .unwrap_or(control.file.timeline)
+            }
+        };
+        // A copy that was started on this timeline may lack its history file. All its WAL is then on this timeline.
+        let owner = self
+            .history(timeline)
+            .map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
+        Some(self.with_partial_record(Position { timeline: owner, lsn }))
+    }
+}

@@ -1,0 +1,95 @@
+//! Serves the requests that the agents of the two clusters send to each other.
+
+use super::super::PROPOSAL_TIMEOUT;
+use super::{ADMISSION_TIMEOUT, POLL, UpgradeService, propose_error_status, require_gate_level};
+use agent_core::cluster::{ClientAdmission, Command, Predecessor};
+use agent_ports::grpc_error::refuse;
+use agent_ports::wall_time::stamp;
+use proto::upgrade as wire;
+use proto::upgrade::clients_server::Clients;
+use tonic::{Code, Request, Response, Status};
+
+#[tonic::async_trait]
+impl Clients for UpgradeService {
+    async fn inherit(
+        &self,
+        request: Request<wire::InheritRequest>,
+    ) -> Result<Response<wire::InheritReply>, Status> {
+        let from: Predecessor = serde_json::from_str(&request.into_inner().predecessor).map_err(|_| {
+            refuse(
+                Code::InvalidArgument,
+                "bad-request",
+                "invalid state of the old cluster",
+                "",
+            )
+        })?;
+        let state = self.upgrades.consensus.state();
+        require_gate_level(&state, "inheritance")?;
+        if state.predecessor.as_ref() != Some(&from) {
+            let (from, at) = (Box::new(from), stamp());
+            let proposed = self
+                .upgrades
+                .consensus
+                .propose(Command::Inherit { from, at }, PROPOSAL_TIMEOUT);
+            proposed.await.map_err(propose_error_status)?;
+        }
+        let state = self.upgrades.consensus.state();
+        let inherited = state.predecessor.clone().unwrap_or_default().inheritance;
+        let current = state.inheritance(state.clients.refused.is_none());
+        Ok(Response::new(wire::InheritReply {
+            inherited: serde_json::json!(inherited).to_string(),
+            current: serde_json::json!(current).to_string(),
+        }))
+    }
+
+    async fn admit(
+        &self,
+        request: Request<wire::AdmitRequest>,
+    ) -> Result<Response<wire::AdmitReply>, Status> {
+        let wire::AdmitRequest { turn, refused } = request.into_inner();
+        self.require_upgrade_level()?;
+        let state = self.upgrades.consensus.state();
+        let Some(server) = self
+            .upgrades
+            .server
+            .as_ref()
+            .filter(|_| (self.upgrades.writable)().is_some())
+        else {
+            return Err(refuse(
+                Code::Unavailable,
+                "not-the-primary",
+                format!(
+                    "node \"{}\" is not the primary",
+                    state.name_of(self.upgrades.consensus.node_id())
+                ),
+                "Connect to the primary's agent.",
+            ));
+        };
+        let refuses = !refused.is_empty();
+        let wanted = ClientAdmission {
+            turn,
+            refused: Some(refused).filter(|_| refuses),
+        };
+        let command = Command::AdmitClients {
+            request: None,
+            wanted,
+            at: stamp(),
+        };
+        let proposed = self.upgrades.consensus.propose(command, PROPOSAL_TIMEOUT).await;
+        proposed.map_err(propose_error_status)?;
+        let in_effect = async {
+            while server.admits_clients() != Some(!refuses) {
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        match tokio::time::timeout(ADMISSION_TIMEOUT, in_effect).await {
+            Ok(()) => Ok(Response::new(wire::AdmitReply {})),
+            Err(_) => Err(refuse(
+                Code::Unavailable,
+                "not-in-force-yet",
+                "the server has not loaded the new pg_hba.conf entries yet",
+                "Retry the request.",
+            )),
+        }
+    }
+}

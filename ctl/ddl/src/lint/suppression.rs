@@ -1,0 +1,57 @@
+//! Applies a file's suppression comments to the findings of a statement.
+
+use super::Session;
+use crate::analysis::Analysis;
+use crate::rules;
+use crate::suppression::Suppression;
+
+impl Session<'_> {
+    pub(super) fn suppress(
+        &self,
+        verdict: &mut Analysis,
+        file_wide: &[Suppression],
+        statement_level: &[Suppression],
+    ) {
+        let mut without_reason = Vec::new();
+        for suppression in statement_level.iter().chain(file_wide) {
+            if !suppression.has_reason {
+                without_reason.extend(&suppression.rules);
+            }
+        }
+        let matches_rule = |word: &String, id: &str| rules::find(word).is_some_and(|rule| rule.id == id);
+        let mut accepted = false;
+        verdict.findings.retain(|finding| {
+            let suppressed = statement_level
+                .iter()
+                .chain(file_wide)
+                .any(|suppression| suppression.has_reason && suppression.rules.contains(&finding.rule));
+            let kept = !suppressed
+                && !self
+                    .options
+                    .ignore
+                    .iter()
+                    .any(|rule| matches_rule(rule, finding.rule));
+            accepted |= !kept;
+            kept
+        });
+        if accepted {
+            // Do not rewrite a statement whose finding was deliberately suppressed.
+            verdict.fix = None;
+        }
+        for finding in &mut verdict.findings {
+            let severity = self
+                .options
+                .severity
+                .iter()
+                .find(|(rule, _)| matches_rule(rule, finding.rule));
+            if let Some((_, severity)) = severity {
+                finding.severity = *severity;
+            }
+            if without_reason.contains(&finding.rule) {
+                finding.message.push_str(
+                    " (Not suppressed: a suppression needs a reason, `-- pgctl:ignore H45 because ...`.)",
+                );
+            }
+        }
+    }
+}

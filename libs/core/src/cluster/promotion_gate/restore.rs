@@ -1,0 +1,104 @@
+//! The checks that concern an in-place restore.
+
+use super::super::{Cause, ClusterState, EpochChange, Release, RestorePhase};
+use super::{accepted_loss, keeps_same_holder};
+use crate::reason::Reason;
+
+/// During an in-place restore, only the restored node may be promoted: after the operator has committed the restore,
+/// and at the position that was inspected.
+pub(super) fn no_restore_in_progress(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "no-restore-in-the-way";
+    let Some(running) = &state.restores.running else {
+        return match change.cause {
+            Cause::Restore => Reason::blocked(
+                ID,
+                "no in-place restore is in progress",
+                "No action is needed. The restore has ended.",
+            ),
+            _ => Reason::passed(ID, "no in-place restore is in progress"),
+        };
+    };
+    let name = state.name_of(running.node);
+    let pledged_position = change
+        .released
+        .get(&change.to)
+        .and_then(Release::effective_position);
+    let inspected = running.reached.as_ref().map(|reached| reached.position);
+    let is_restore_grant = change.cause == Cause::Restore
+        && change.to == running.node
+        && running.phase == RestorePhase::Committing
+        && change.from == running.epoch;
+    if is_restore_grant && inspected.is_some() && pledged_position == inspected {
+        return Reason::passed(
+            ID,
+            format!("node \"{name}\" is at the position where the restore was committed"),
+        );
+    }
+    if is_restore_grant {
+        let at = pledged_position.map_or_else(
+            || "an unknown position".to_owned(),
+            |pledged_position| pledged_position.to_string(),
+        );
+        return Reason::blocked(
+            ID,
+            format!("node \"{name}\" is at {at}, but the restore was committed at a different position"),
+            format!(
+                "Wait for node \"{name}\" to reach the recovery target again, or run \"pgctl restore \
+                 --abort\"."
+            ),
+        );
+    }
+    Reason::blocked(
+        ID,
+        format!(
+            "an in-place restore is in progress on node \"{name}\" ({})",
+            running.phase.name()
+        ),
+        "Check \"pgctl restore --status\", then use --commit or --abort.",
+    )
+}
+
+/// After an in-place restore, positions in the old history are ahead of the restored one, but must not count.
+pub(super) fn data_is_on_restored_timeline(state: &ClusterState, change: &EpochChange) -> Reason {
+    const ID: &str = "data-is-on-the-restored-line";
+    let Some(restored) = state.restores.line else {
+        return Reason::passed(ID, "no in-place restore restricts the timeline");
+    };
+    if keeps_same_holder(state, change) || change.cause == Cause::Restore {
+        return Reason::passed(
+            ID,
+            format!(
+                "node \"{}\" continues with its own data",
+                state.name_of(change.to)
+            ),
+        );
+    }
+    if change.cause == Cause::ManualFailover && accepted_loss(state, change).is_some() {
+        return Reason::passed(ID, "the operator accepted the loss of the restored data");
+    }
+    let unrestored = change.released.iter().find(|(node, release)| {
+        release
+            .effective_position()
+            .is_some_and(|position| !state.restores.position_counts(**node, position))
+    });
+    match unrestored {
+        None => Reason::passed(
+            ID,
+            format!(
+                "all relevant WAL positions are on timeline {} or later",
+                restored.timeline
+            ),
+        ),
+        Some((node, _)) => Reason::blocked(
+            ID,
+            format!(
+                "node \"{}\" still has the data from before the restore",
+                state.name_of(*node)
+            ),
+            format!(
+                "Start node \"{}\", which has the restored data.",
+                state.name_of(restored.node)
+            ),
+        ),
+    }
+}

@@ -1,0 +1,208 @@
+use super::*;
+
+fn tablespace_at(oid: u32, location: &str) -> Tablespace {
+    Tablespace {
+        oid,
+        location: PathBuf::from(location),
+        bytes: 10,
+    }
+}
+
+fn remaps(texts: &[&str]) -> Vec<TablespaceRemap> {
+    texts.iter().map(|text| text.parse().expect("a remap")).collect()
+}
+
+#[test]
+fn maps_tablespaces_by_path_or_oid() {
+    let tablespaces = [
+        tablespace_at(16_384, "/srv/fast"),
+        tablespace_at(16_385, "/srv/a=b"),
+    ];
+    let placed = |texts: &[&str]| {
+        let all = map_tablespaces(&tablespaces, &remaps(texts)).expect("placed");
+        all.into_iter()
+            .map(|mapping| mapping.to.display().to_string())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(placed(&[]), ["/srv/fast", "/srv/a=b"]);
+    assert_eq!(placed(&["/srv/fast/=/new/"]), ["/new", "/srv/a=b"], "by its path");
+    assert_eq!(placed(&["16385=/new"]), ["/srv/fast", "/new"], "by its OID");
+    assert_eq!(placed(&[r"/srv/a\=b=/c\=d"]), ["/srv/fast", "/c=d"]);
+    for text in ["", "=", "/a", "/a=", "=/a", "/a=/b=/c"] {
+        assert!(text.parse::<TablespaceRemap>().is_err(), "{text:?}");
+    }
+    for (texts, expected) in [
+        (vec!["/srv/slow=/new"], "16384 at /srv/fast"),
+        (vec!["16384=new"], "not absolute"),
+        (vec!["16384=/a/../b"], "without `..`"),
+        (vec!["16384=/"], "invalid tablespace path"),
+        (vec!["16384=/a", "/srv/fast=/b"], "mapped twice"),
+    ] {
+        let why = map_tablespaces(&tablespaces, &remaps(&texts)).expect_err(expected);
+        assert!(why.contains(expected), "{why}");
+    }
+    let long = format!("16384=/{}", "x".repeat(MAX_LOCATION_BYTES));
+    assert!(
+        map_tablespaces(&tablespaces, &remaps(&[&long])).is_err(),
+        "too long for an archive"
+    );
+    assert!(
+        map_tablespaces(&[], &remaps(&["1=/a"]))
+            .expect_err("none")
+            .contains("has none")
+    );
+}
+
+#[test]
+fn rejects_occupied_or_overlapping_locations() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| temp_dir.path().join(name);
+    for name in [
+        "data",
+        "free",
+        "used/PG_15_202209061",
+        "aside/PG_15_1.diverged-x",
+        "aside/lost+found",
+    ] {
+        fs::create_dir_all(at(name)).expect("a folder");
+    }
+    std::os::unix::fs::symlink(at("data"), at("link")).expect("a link");
+    let check_places = |mappings: &[&str]| {
+        let mappings: Vec<TablespaceMapping> = mappings
+            .iter()
+            .zip(16_384..)
+            .map(|(name, oid)| TablespaceMapping {
+                oid,
+                from: PathBuf::from("/x"),
+                to: at(name),
+                bytes: 1,
+            })
+            .collect();
+        check(&at("data"), &mappings)
+    };
+    assert_eq!(check_places(&["free", "new/deep", "aside"]), Ok(()));
+    for (mappings, why) in [
+        (vec!["used"], "not empty"),
+        (vec!["data/x"], "the data directory"),
+        (vec!["link/x"], "the data directory"),
+        (vec![""], "the data directory"),
+        (vec!["free", "free"], "overlaps tablespace 16384"),
+        (vec!["free/x", "free"], "overlaps tablespace 16384"),
+        (vec!["free", "free/x"], "overlaps tablespace 16384"),
+    ] {
+        let message = check_places(&mappings).expect_err(why);
+        assert!(
+            message.contains(why) && message.contains("--tablespace-map"),
+            "{mappings:?}: {message}"
+        );
+    }
+    fs::write(at("file"), "x").expect("written");
+    assert!(check_places(&["file"]).is_err(), "not a directory");
+}
+
+#[test]
+fn restored_size_is_maximum_over_chain() {
+    let backup = |bytes, tablespaces: &[Tablespace]| BackupMetadata {
+        bytes,
+        tablespaces: tablespaces.to_vec(),
+        ..crate::backup::backup_metadata::tests::entry("b", 1, 1, 2, 0)
+    };
+    let large = |oid, bytes| Tablespace {
+        bytes,
+        ..tablespace_at(oid, "/a")
+    };
+    let full = backup(1000, &[large(1, 300), large(2, 200)]);
+    let incremental = backup(90, &[large(1, 20), large(3, 30)]);
+    let (data, tablespaces) = restored_sizes(&[&full, &incremental]);
+    assert_eq!((data, tablespaces), (500, vec![large(1, 300), large(3, 30)]));
+    assert_eq!(restored_sizes(&[]), (0, Vec::new()));
+}
+
+#[test]
+fn replay_cannot_create_tablespace_over_another_server() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| temp_dir.path().join(name);
+    let (data, mapping) = (at("data"), at("fast"));
+    fs::create_dir_all(data.join(PG_TBLSPC)).expect("folders");
+    let check_creation = |is_temporary| check_replayed_creation(&data, 16_384, &mapping, is_temporary);
+    assert_eq!(
+        check_creation(false),
+        Ok(()),
+        "a missing directory is left for the server to report"
+    );
+    fs::create_dir_all(mapping.join("PG_15_1.before-restore-x")).expect("folders");
+    assert_eq!(check_creation(false), Ok(()));
+    assert!(check_creation(true).expect_err("outside").contains("temporary"));
+    fs::create_dir(mapping.join("PG_15_1")).expect("a folder");
+    assert!(
+        check_creation(false)
+            .expect_err("in use")
+            .contains("another server")
+    );
+    let link = data.join(PG_TBLSPC).join("16384");
+    std::os::unix::fs::symlink(&mapping, &link).expect("a link");
+    assert_eq!(
+        (check_creation(false), check_creation(true)),
+        (Ok(()), Ok(())),
+        "its own"
+    );
+    fs::remove_file(&link).expect("removed");
+    std::os::unix::fs::symlink(at("elsewhere"), &link).expect("a link");
+    assert!(check_creation(false).expect_err("mapped").contains("restored to"));
+}
+
+#[test]
+fn counts_space_once_per_file_system() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let placed = |to: PathBuf| TablespaceMapping {
+        oid: 1,
+        from: PathBuf::from("/x"),
+        to,
+        bytes: 5,
+    };
+    let file_systems = required_space(
+        &temp_dir.path().join("data"),
+        7,
+        &[placed(temp_dir.path().join("a/b"))],
+    )
+    .expect("queries free space");
+    assert_eq!(file_systems.len(), 1, "one file system");
+    assert_eq!(
+        (file_systems[0].needed_bytes, file_systems[0].places.len()),
+        (12, 2)
+    );
+    assert!(file_systems[0].free_bytes > 0);
+    let other = [placed(PathBuf::from("/proc/x"))];
+    assert_eq!(
+        required_space(temp_dir.path(), 7, &other)
+            .expect("queries free space")
+            .len(),
+        2
+    );
+}
+
+#[test]
+fn only_links_to_tablespaces_are_followed() {
+    let mut collector = TablespaceCollector::default();
+    collector
+        .record_link("pg_tblspc/16384", "/srv/fast")
+        .expect("a tablespace");
+    collector.record_file("pg_tblspc/16384/PG_15_1/5/1", 7);
+    collector.record_file("base/5/1", 7);
+    assert_eq!(
+        collector.all(),
+        [Tablespace {
+            bytes: 7,
+            ..tablespace_at(16_384, "/srv/fast")
+        }]
+    );
+    for path in [
+        "pg_tblspc/16384",
+        "pg_wal",
+        "base/5",
+        "pg_tblspc/x",
+        "pg_tblspc/1/PG_15_1",
+    ] {
+        assert!(collector.record_link(path, "/etc").is_err(), "{path}");
+    }
+}
