@@ -30,12 +30,24 @@ fn is_logged(event: &Metadata<'_>) -> bool {
     !(raft_error && RAFT_IS_STOPPING.load(Ordering::SeqCst))
 }
 
-/// Translates the targets of released versions, such as `agent::postgres`, for the modules that are now crates.
-fn with_crate_targets(directives: &str) -> String {
+/// Translates the targets of released versions, for modules that have become crates or have been renamed.
+///
+/// Each line of `renamed_log_targets.txt` has a released module path and the current one. A submodule follows its parent.
+fn with_current_targets(directives: &str) -> String {
     let crates = ["api", "archive", "consensus", "fencing", "postgres", "rollout"];
-    crates.iter().fold(directives.to_owned(), |directives, name| {
+    let directives = crates.iter().fold(directives.to_owned(), |directives, name| {
         directives.replace(&format!("agent::{name}"), &format!("agent_{name}"))
-    })
+    });
+    let translate = |directive: &str| {
+        let mut renamed = include_str!("renamed_log_targets.txt").lines().rev();
+        let current = renamed.find_map(|line| {
+            let (released, current) = line.split_once(' ')?;
+            let rest = directive.trim_start().strip_prefix(released)?;
+            (rest.is_empty() || rest.starts_with([':', '=', '['])).then(|| format!("{current}{rest}"))
+        });
+        current.unwrap_or_else(|| directive.to_owned())
+    };
+    directives.split(',').map(translate).collect::<Vec<_>>().join(",")
 }
 
 /// Starts logging to standard error.
@@ -48,7 +60,7 @@ pub fn start(log: &Log) -> Result<(), String> {
     // statements, including their passwords, at debug level.
     let directives = format!(
         "openraft=error,h2=warn,hyper=warn,tonic=warn,tower=warn,tokio_postgres=info,{}",
-        with_crate_targets(&log.level)
+        with_current_targets(&log.level)
     );
     let filter = EnvFilter::try_new(directives).map_err(|error| format!("log.level: {error}"))?;
     let output = Output {
@@ -172,8 +184,14 @@ mod tests {
     #[test]
     fn released_log_targets_still_select_their_modules() {
         assert_eq!(
-            with_crate_targets("info,agent::postgres=debug,agent::lease=trace"),
+            with_current_targets("info,agent::postgres=debug,agent::lease=trace"),
             "info,agent_postgres=debug,agent::lease=trace"
+        );
+        assert_eq!(
+            with_current_targets(
+                "agent::neighbours::address=debug,agent::archive::push,agent::stopping_x=off"
+            ),
+            "agent::integrations::vip=debug,agent_archive::wal::push,agent::stopping_x=off"
         );
     }
 
