@@ -51,7 +51,7 @@ brutal: deps ## Kill processes during archiving, backup, expiration and restore;
 	@servers=$$(scripts/test-servers) && cargo build --locked --package agent --package ctl --package wal-helper --bins && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_TEST_ROUNDS=$(or $(ROUNDS),50) PGCTL_TEST_FAILOVERS=$(or $(FAILOVERS),20) \
 	    PGCTL_TEST_SEED=$(or $(SEED),1) cargo test --locked --package lab --test cluster -- --test-threads=1 --nocapture \
-	    brutal::whoever brutal::after_each
+	    archive_kills::archive_stays_intact archive_kills::restore_is_complete
 
 .PHONY: simulate
 simulate: ## Run the fault simulator with more seeds than `make test-full`; SEEDS=100000 FIRST=0
@@ -61,7 +61,7 @@ simulate: ## Run the fault simulator with more seeds than `make test-full`; SEED
 .PHONY: kills
 kills: ## Kill repository writers at random times, without PostgreSQL; ROUNDS=1000 SEED=1
 	PGCTL_KILL_ROUNDS=$(or $(ROUNDS),1000) PGCTL_KILL_SEED=$(or $(SEED),1) cargo test --locked --package repository --package agent \
-	  --test kills --test archive_alone -- --nocapture is_killed_what
+	  --test kills --test archive_standalone -- --nocapture survive_random_kills
 
 .PHONY: jepsen
 jepsen: deps ## Inject faults and check the results; TIME=600 NODES=3|5|2w SEED NEMESES WORKLOAD PROFILE MODE

@@ -34,7 +34,15 @@ const LINES_MAX: usize = 600;
 
 #[test]
 fn no_file_is_too_long() {
-    for subdir in ["agent", "bench", "ctl/src", "proto/src", "tests"] {
+    for subdir in [
+        "agent",
+        "bench",
+        "ctl/ddl",
+        "ctl/src",
+        "libs",
+        "proto/src",
+        "tests",
+    ] {
         for (path, text) in sources(subdir) {
             let lines = text.lines().count();
             assert!(
@@ -61,10 +69,37 @@ fn adapter_crates_depend_only_on_the_ports() {
 }
 
 #[test]
+fn nothing_under_agent_is_linked_into_pgctl() {
+    let read = |dir: &Path| -> toml::Table {
+        let text = fs::read_to_string(dir.join("Cargo.toml")).expect("a manifest");
+        text.parse().expect("valid TOML")
+    };
+    let workspace = read(&root());
+    let mut linked = vec!["ctl"];
+    let mut next = 0;
+    while let Some(dir) = linked.get(next) {
+        let manifest = read(&root().join(dir));
+        let dependencies = manifest.get("dependencies").and_then(toml::Value::as_table);
+        for (name, dependency) in dependencies.into_iter().flatten() {
+            assert!(
+                dependency.get("path").is_none(),
+                "{name} must be a workspace dependency"
+            );
+            let declared = workspace["workspace"]["dependencies"].get(name);
+            let path = declared.and_then(|it| it.get("path")?.as_str());
+            linked.extend(path.filter(|path| !linked.contains(path)));
+        }
+        next += 1;
+    }
+    assert!(linked.contains(&"libs/core"), "{linked:?}");
+    assert!(!linked.iter().any(|dir| dir.starts_with("agent")), "{linked:?}");
+}
+
+#[test]
 fn modules_of_the_agent_are_layered() {
     let forbidden = [
         (
-            "probing",
+            "probes",
             "agent_consensus agent_api agent_fencing crate::driver crate::lease crate::app",
         ),
         (
@@ -105,7 +140,7 @@ fn modules_of_the_agent_are_layered() {
 fn reason_ids() -> Vec<String> {
     let mut ids = Vec::new();
     for (_, text) in sources("libs/core/src") {
-        for marker in ["Reason::open(", "Reason::shut(", "const ID: &str ="] {
+        for marker in ["Reason::passed(", "Reason::blocked(", "const ID: &str ="] {
             for (at, _) in text.match_indices(marker) {
                 let rest = text[at + marker.len()..].trim_start();
                 if let Some(id) = rest.strip_prefix('"').and_then(|rest| rest.split('"').next()) {

@@ -27,13 +27,19 @@ type Metrics = BTreeMap<String, (String, String)>;
 fn page_is_current() {
     let health = root().join("libs/core/src/health");
     let mut metrics = Metrics::new();
-    for (path, source) in sources(&root().join("agent"), "rs") {
-        if path == health.join("page.rs") {
+    let files = ["agent", "libs"]
+        .into_iter()
+        .flat_map(|dir| sources(&root().join(dir), "rs"));
+    for (path, source) in files {
+        if path == health.join("prometheus.rs") {
             let only_gauges = source
                 .split("# TYPE ")
                 .skip(1)
                 .all(|rest| rest.starts_with("{metric} gauge"));
-            assert!(only_gauges, "add the new metric type of Page to this generator");
+            assert!(
+                only_gauges,
+                "add the new metric type of MetricsPage to this generator"
+            );
             continue;
         }
         scan_exposition_text(&source, &mut metrics);
@@ -57,7 +63,7 @@ fn page_is_current() {
 
 /// Finds each name literal and the HELP literal after it. Fails on any other way to name a metric.
 fn scan_gauges(source: &str, metrics: &mut Metrics) {
-    for call in [".gauge(", ".labelled("] {
+    for call in [".gauge(", ".labeled("] {
         for rest in source.split(call).skip(1) {
             let name = rest.split(',').next().unwrap_or_default().trim();
             // These two variables pass on literals from the same file.

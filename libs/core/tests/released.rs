@@ -1,5 +1,5 @@
-//! What agents of commit 0b0d566 can read. They share logs, snapshots and messages with today's until the feature level rises, and
-//! refuse settings and commands that they do not know.
+//! Checks that released agents can read the serialized types. They share logs, snapshots and messages with current
+//! agents until the feature level rises, and reject unknown settings and commands.
 //!
 //! `released/COMMIT.txt` lists every field and variant that the core's serialized types had in a release.
 
@@ -70,6 +70,17 @@ impl Shape {
 
 type Shapes = BTreeMap<String, Shape>;
 
+/// Returns the name that a type has in the released lists. Type names are not serialized, so they may change; each line
+/// of `renamed_types.txt` has a released name and the current one.
+fn released_name(current: &str) -> &str {
+    let mut renamed = include_str!("renamed_types.txt")
+        .lines()
+        .filter_map(|line| line.split_once(' '));
+    renamed
+        .find(|(_, name)| *name == current)
+        .map_or(current, |(released, _)| released)
+}
+
 /// Collects `Type.field`, `Type::Variant` and `Type::Variant.field` for all serialized types in `dir`. Relies on
 /// rustfmt's layout.
 fn shapes_of(dir: &Path) -> Shapes {
@@ -98,7 +109,7 @@ fn shapes_of(dir: &Path) -> Shapes {
                     if let (Some(kind), true, true) =
                         (kind, derives.contains("Serialize"), line.ends_with('{'))
                     {
-                        item = Some((words[kind + 1].to_owned(), words[kind] == "enum"));
+                        item = Some((released_name(words[kind + 1]).to_owned(), words[kind] == "enum"));
                         variant.clear();
                     }
                 }
@@ -224,7 +235,7 @@ fn replicated_types(shapes: &Shapes) -> BTreeSet<&str> {
                 .trim()
                 .split(|c: char| !c.is_alphanumeric())
                 .skip(1);
-            pending.extend(words.filter(|word| serialized.contains(word)));
+            pending.extend(words.map(released_name).filter(|word| serialized.contains(word)));
         }
     }
     found
